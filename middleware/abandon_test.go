@@ -110,14 +110,15 @@ func holdsRunawayStatement(r *rig, broker *aheadtest.Broker, option middleware.P
 		if msg.Metadata["event_id"] != "runaway" {
 			return effect(msg)
 		}
-		// Its context never ends, on purpose. The library's lock timeout would end the wait by itself.
+		// Its context never ends, on purpose. The library would end an ordinary wait for the lock by itself.
 		endless := context.WithoutCancel(msg.Context())
 		return access.Run(msg.Context(), func(tx access.Session) error {
-			liftLockTimeout := "SET innodb_lock_wait_timeout = 50"
+			runAway := "SET innodb_lock_wait_timeout = 50"
 			if core.StoreOf(r.store).Database().Dialect == "postgresql" {
-				liftLockTimeout = "SET LOCAL lock_timeout = 0"
+				runAway = "DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM locked FOR UPDATE SKIP LOCKED) LOOP " +
+					"PERFORM pg_sleep(0.05); END LOOP; END $$"
 			}
-			if _, err := tx.ExecContext(endless, liftLockTimeout); err != nil {
+			if _, err := tx.ExecContext(endless, runAway); err != nil {
 				return err
 			}
 			_, err := tx.ExecContext(endless, "UPDATE locked SET n = 2")

@@ -193,6 +193,19 @@ func TestCommitThatIsLostAfterAnEarlyOneIsNoSuccess(t *testing.T) {
 	}
 }
 
+func TestCommitThatIsCutOffDoesNotBlameTheHandlerOnMySQL(t *testing.T) {
+	t.Parallel()
+	var lose trap
+	store := core.StoreOf(open(t, lose.open(t, testdb.Create(t, testdb.MySQL))))
+	_, err := store.Process(t.Context(), claimOf("a"), func(context.Context, *core.Tx) error {
+		lose.set(sqlhook.Commit, "", sqlhook.ErrCut)
+		return nil
+	})
+	require.ErrorIs(t, err, sqlhook.ErrCut)
+	require.ErrorContains(t, err, "was not committed")
+	require.NotContains(t, err.Error(), "handler")
+}
+
 // sessionStates takes all connections of a pool at once, and describes each.
 func sessionStates(t *testing.T, db *sql.DB) (states []string) {
 	t.Helper()

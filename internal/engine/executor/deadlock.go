@@ -6,6 +6,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 )
@@ -33,4 +34,9 @@ func (e *Executor) Deadlocked(err error) {
 func (e *Executor) Queued(ctx context.Context) (released, closing <-chan struct{}, done func()) {
 	prefetch.SetWaiting(ctx, true)
 	return prefetch.Releasing(ctx), e.Closing, func() { prefetch.SetWaiting(ctx, false) }
+}
+
+// IsLeaving implements [core.DeadlockWatcher].
+func (e *Executor) IsLeaving(ctx context.Context) bool {
+	return prefetch.IsReleasing(ctx) || async.IsClosed(e.Closing)
 }

@@ -3,6 +3,7 @@ package joindb
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 
@@ -15,6 +16,8 @@ type onDialect sqldb.Dialect
 func (o onDialect) Dialect() sqldb.Dialect { return sqldb.Dialect(o) }
 func (onDialect) Abort(error)              {}
 func (onDialect) RepeatAlone()             {}
+
+func (onDialect) IsLongLock(error, time.Duration) bool { return false }
 
 func isRefused(dialect sqldb.Dialect, query string) bool {
 	return NewCall(nil, nil, onDialect(dialect)).screen(query) != nil

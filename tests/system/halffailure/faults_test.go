@@ -46,31 +46,21 @@ func (s *service) hangCalls() {
 	end()
 }
 
-// runAway has two statements without a context: one computes and one waits for a lock. The first outlasts the test's
-// patience, so its message gets its effect only if the store ends its session.
+// runAway has a statement without a context. It outlasts the test's patience, so its message gets its effect only if the
+// store ends its session.
 func (s *service) runAway() {
-	testdb.Exec(s.t, s.db, "CREATE TABLE locked (id int PRIMARY KEY, n int)")
-	testdb.Exec(s.t, s.db, "INSERT INTO locked VALUES (1, 0)")
-	const update = "UPDATE locked SET n = n + 1 WHERE id = 1"
-	lock := testdb.Must(s.db.BeginTx(s.t.Context(), nil))(s.t)
-	testdb.Must(lock.ExecContext(s.t.Context(), update))(s.t)
-
 	sleep := "SELECT pg_sleep(600)"
 	if s.has(mariaDB) {
 		sleep = "DO SLEEP(600)"
 	}
 	var ended atomic.Bool
-	statement := func(query string) trap {
-		return func(ctx context.Context, in *instance) (bool, error) {
-			if ended.Load() {
-				return false, nil
-			}
-			return false, in.exec(context.WithoutCancel(ctx), query)
+	s.requireOthersProceed(func(ctx context.Context, in *instance) (bool, error) {
+		if ended.Load() {
+			return false, nil
 		}
-	}
-	s.requireOthersProceed(statement(sleep), statement(update))
+		return false, in.exec(context.WithoutCancel(ctx), sleep)
+	})
 	ended.Store(true)
-	require.NoError(s.t, lock.Rollback())
 }
 
 // requireOthersProceed sends a wave in which each trap catches one event. Those must be set aside, and all events that

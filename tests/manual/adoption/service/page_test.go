@@ -89,7 +89,7 @@ func followPage(t *testing.T, brokerURL string, dsnOf func(*testing.T, *testdb.D
 	assert.Equal(t, 2, strings.Count(logged, "Handler is protected"))
 	assert.NotContains(t, logged, "Check the")
 	testdb.Want(t, db, 4, "SELECT COUNT(*) FROM reservations")
-	testdb.Want(t, db, 3, "SELECT COUNT(*) FROM audit WHERE lock_timeout = '5s'")
+	testdb.Want(t, db, 3, "SELECT COUNT(*) FROM audit WHERE lock_timeout = '10s'")
 }
 
 // rig has the queues of a service that ran before it adopted the library. Their names begin with topic.
