@@ -8,29 +8,59 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/IBM/sarama"
 	"github.com/ThreeDotsLabs/watermill"
+	"github.com/stretchr/testify/require"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/broker"
 )
 
-func TestREADMEKeepsTheNewestStatus(t *testing.T) {
-	t.Parallel()
-	// Other tests share the Kafka server, so the topics and the consumer group get new names.
+// buildREADME gives the program's topics and consumer group new names, because other tests share the Kafka server.
+func buildREADME(t *testing.T) (binary, topic string) {
 	topic, source := "orders-"+watermill.NewShortUUID(), filepath.Join(t.TempDir(), "main.go")
 	ownNames := strings.NewReplacer(`"orders`, `"`+topic, `"stock"`, `"`+topic+`"`)
 	printed := string(must(os.ReadFile("readme/main.go"))(t))
 	testdb.NoError(t, os.WriteFile(source, []byte(ownNames.Replace(printed)), 0o600))
-	binary := compile(t, "readme", source)
+	return compile(t, "readme", source), topic
+}
+
+func TestREADMEKeepsTheNewestStatus(t *testing.T) {
+	t.Parallel()
+	binary, topic := buildREADME(t)
 	onEachBroker(t, "readme", func(p *program) { p.runREADME(binary, topic) })
 }
 
-func (p *program) runREADME(binary, topic string) {
-	environment := []string{"BROKER_URL=" + p.url}
+func TestREADMEsProducerRefusesAddedPartitions(t *testing.T) {
+	t.Parallel()
+	brokers := testdb.Server(t, "TEST_KAFKA_BROKERS")
+	binary, topic := buildREADME(t)
+	p := &program{T: t, url: "kafka://" + brokers}
+	log, err := p.produce(binary)
+	require.NoError(t, err, "%s", log)
+
+	admin := must(sarama.NewClusterAdmin(strings.Split(brokers, ","), nil))(t)
+	t.Cleanup(func() { _, _ = admin.DeleteTopic(topic), admin.Close() })
+	require.NoError(t, admin.CreatePartitions(topic, 12, nil, false))
+	wait.Until(t, "the added partitions", func() bool {
+		topics, err := admin.DescribeTopics([]string{topic})
+		return err == nil && len(topics[0].Partitions) == 12
+	})
+	log, err = p.produce(binary)
+	require.Error(t, err, "the producer has published")
+	require.Contains(t, string(log), ordering.ErrShards.Error())
+}
+
+func (p *program) produce(binary string) (log []byte, err error) {
 	producer := exec.CommandContext(p.Context(), binary, "-produce")
-	producer.Env = append(os.Environ(), environment...)
-	producerLog, err := producer.CombinedOutput() // before the service has ever run
+	producer.Env = append(os.Environ(), "BROKER_URL="+p.url)
+	return producer.CombinedOutput()
+}
+
+func (p *program) runREADME(binary, topic string) {
+	producerLog, err := p.produce(binary) // before the service has ever run
 	if err != nil {
 		p.Fatalf("the producer ends with %v\n%s", err, producerLog)
 	}
@@ -46,7 +76,7 @@ func (p *program) runREADME(binary, topic string) {
 			}
 		}
 	})
-	service = p.launch(binary, environment)
+	service = p.launch(binary, []string{"BROKER_URL=" + p.url})
 	p.await("paid", "SELECT status FROM orders")
 
 	config := broker.Config{Group: topic + "-test", Key: ordering.FromMetadata("order_id")}

@@ -96,6 +96,8 @@ func connect(group string) (*broker.Publisher, *broker.Subscriber) {
 		Group: group,
 		// All events of one order go to the same queue or Kafka partition.
 		Key: ordering.FromMetadata("order_id"),
+		// Added partitions would move orders, so the publisher refuses any other number.
+		Shards: 8,
 		// Open creates these topics, and keeps their messages for the listed consumer groups.
 		Topics: map[string][]string{"orders": {"stock"}},
 	}, watermill.NewSlogLogger(nil))
