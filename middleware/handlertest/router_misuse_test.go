@@ -118,6 +118,27 @@ func TestRouterSaysWhatToChangeIfItCannotJudge(t *testing.T) {
 	})
 }
 
+func TestRouterNamesThePublishTimeThatARetentionNeeds(t *testing.T) {
+	t.Parallel()
+	retain := func(s *service) {
+		s.store = testdb.Must(deduplicator.Open(s.t.Context(), s.db, deduplicator.Retention(30*24*time.Hour)))(s.t)
+		if s.mode == middlewares {
+			s.handleFailures()
+		}
+	}
+	runRouterCases(t, []routerCase{
+		{name: "no time", want: "metadata field ordering_published_at, in RFC 3339", change: retain},
+		{name: "the present time", onPostgres: true, change: func(s *service) {
+			retain(s)
+			s.test.Publish = func(order, version int) error {
+				msg := sale{ID: fmt.Sprint(order, "/", version), Order: order, Version: version}.message()
+				msg.Metadata.Set("ordering_published_at", time.Now().Format(time.RFC3339))
+				return s.pubSub.Publish("orders", msg)
+			}
+		}},
+	})
+}
+
 func (s *service) countOrders(order int) string {
 	return fmt.Sprint(testdb.Count(s.t, s.db, "SELECT COUNT(*) FROM orders WHERE id = $1", order))
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 // probe delivers one event at a time to a handler, and watches it at both ends of the handler's middlewares: where the
@@ -152,13 +153,17 @@ func (d *delivery) accept(msg *message.Message) bool {
 	return true
 }
 
-// judgeWait ends the test if the library makes a message wait until the program is fixed.
+// judgeWait ends the test if the library makes a message wait until the program is fixed, or cannot prove it new.
 func (p *probe) judgeWait(cause error) {
 	switch text := cause.Error(); {
 	case strings.Contains(text, "without its message's context"):
 		p.stop(ruleTransaction.broken("the library refuses a write outside the transaction: "+text, remedyStrayWrite))
 	case errors.Is(cause, deduplicator.ErrInvalidOption):
 		p.refused(cause)
+	case errors.Is(cause, deduplicator.ErrTooOld):
+		p.stop(cannotJudge("the store's Retention refuses an event: "+text, "Let Publish give each event the present time, "+
+			"where Retention reads it. By default, that is the metadata field "+ordering.PublishedAtMetadata+", in RFC 3339. "+
+			"This library's publishers set it in production, but a GoChannel does not."))
 	}
 }
 

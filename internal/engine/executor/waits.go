@@ -55,8 +55,9 @@ func NoteWait(ctx context.Context, msg *message.Message, cause error) {
 // waitReportKey includes the handler, because GoChannel can hand a context on to another.
 type waitReportKey struct{ handler string }
 
-// ReportWaits returns a message's context in which report gets the cause of each attempt that has to wait. Package
-// handlertest needs it, because a handler can ignore a refusal, and the plugin shows middlewares no error.
+// ReportWaits returns a message's context in which report gets the cause of each attempt that has to wait, or whose
+// message is too old. Package handlertest needs it, because a handler can ignore a refusal, and the plugin shows
+// middlewares no error.
 func ReportWaits(ctx context.Context, report func(cause error)) context.Context {
 	return context.WithValue(ctx, waitReportKey{message.HandlerNameFromCtx(ctx)}, report)
 }
@@ -64,10 +65,11 @@ func ReportWaits(ctx context.Context, report func(cause error)) context.Context 
 // noteWait calls [NoteWait] if the result shows an outage. A shutdown is none, and neither is another instance's work on
 // a held message. A database that does not respond shows only as a timeout before the handler's call.
 func (j *Job) noteWait(ctx context.Context, result Result) {
-	if result.Status == Unavailable {
-		if report, ok := j.ctx.Value(waitReportKey{message.HandlerNameFromCtx(j.ctx)}).(func(error)); ok {
-			report(result.Err)
-		}
+	switch {
+	case result.Status == Unavailable:
+		j.report(result.Err)
+	case result.Status == Failed && result.Failure.Reason == heldstore.TooOld:
+		j.report(result.Failure.Err)
 	}
 	switch {
 	case result.Status == Unavailable && !core.Raised(result.Err, heldstore.ErrChanged):
@@ -76,5 +78,11 @@ func (j *Job) noteWait(ctx context.Context, result Result) {
 		NoteWait(j.ctx, j.msg, Cause(j.ctx))
 	case result.Status == Interrupted && TimedOut(ctx):
 		NoteWait(j.ctx, j.msg, Cause(ctx))
+	}
+}
+
+func (j *Job) report(cause error) {
+	if report, ok := j.ctx.Value(waitReportKey{message.HandlerNameFromCtx(j.ctx)}).(func(error)); ok {
+		report(cause)
 	}
 }
