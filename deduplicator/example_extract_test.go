@@ -1,6 +1,7 @@
 package deduplicator_test
 
 import (
+	"bytes"
 	"fmt"
 	"time"
 
@@ -13,6 +14,14 @@ func ExampleFromWrappedJSON() {
 	notification := message.NewMessage("", []byte(`{"Type": "Notification", "Message": "{\"id\": \"e-7\"}"}`))
 	fmt.Println(deduplicator.FromWrappedJSON("/Message/id")(notification))
 	// Output: e-7 <nil>
+}
+
+func ExampleFingerprintFromJSON() {
+	fingerprint := deduplicator.FingerprintFromJSON("order") // for middleware.Fingerprint
+	first := message.NewMessage("", []byte(`{"order": {"id": 7, "status": "paid"}, "retries": 0}`))
+	resend := message.NewMessage("", []byte(`{"retries":1,"order":{"status":"paid","id":7}}`))
+	fmt.Println(bytes.Equal(fingerprint(first), fingerprint(resend)))
+	// Output: true
 }
 
 func ExampleNormalize() {

@@ -64,8 +64,7 @@ func Example() {
 	// 1 order <nil>
 }
 
-// newEvent returns a message with what the middlewares read: the event's id, and its entity. The payload names the entity
-// too, because only payloads are compared when a producer reuses an id.
+// newEvent returns a message with what the middlewares read: the event's id, and its entity.
 func newEvent(id, order string) *message.Message {
 	msg := message.NewMessage(watermill.NewUUID(), must(json.Marshal(struct{ ID string }{order})))
 	msg.Metadata = message.Metadata{"event_id": id, "order_id": order}

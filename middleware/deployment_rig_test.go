@@ -27,10 +27,12 @@ import (
 type deployment struct {
 	isPlugin bool
 
-	// These default to "stock". The poison topic is that of the plain middlewares, and has the service's name.
+	// These default to "stock".
 	handler, group, service string
 
-	namesQueue   bool // The subscriber knows the group only as a queue's name, as with a config of watermill-amqp.
+	poisonTopic  string // of the plain middlewares. By default it has the service's name.
+	hidesGroup   bool   // The subscriber is another library's, so its consumer group is unknown.
+	namesQueue   bool   // The subscriber knows the group only as a queue's name, as with a config of watermill-amqp.
 	rejectsStale bool
 	entity       func(*message.Message) (string, error) // nil is byOrder
 	work         message.NoPublishHandlerFunc           // nil is effect
@@ -72,10 +74,16 @@ type deployed struct {
 // groupSource passes for one of the library's subscribers, which name their consumer group.
 type groupSource struct {
 	oneShot
-	origin envelope.Origin
+	origin    envelope.Origin
+	isForeign bool
 }
 
-func (*groupSource) String() string { return "broker.Subscriber" }
+func (s *groupSource) String() string {
+	if s.isForeign {
+		return "redisstream.Subscriber"
+	}
+	return "broker.Subscriber"
+}
 
 func (r *rig) deploy(d deployment) *deployed {
 	r.Helper()
@@ -89,6 +97,7 @@ func (r *rig) assemble(d deployment) (*deployed, *message.Router) {
 	orStock := func(name string) string { return cmp.Or(name, "stock") }
 	s := &deployed{rig: r, log: logs.NewRecorder()}
 	s.source = &groupSource{oneShot: oneShot{messages: make(chan *message.Message)}, origin: envelope.Origin{Group: orStock(d.group)}}
+	s.source.isForeign = d.hidesGroup
 	if d.namesQueue {
 		s.source.origin = envelope.Origin{Queue: orStock(d.group)}
 	}
@@ -108,7 +117,7 @@ func (r *rig) assemble(d deployment) (*deployed, *message.Router) {
 		router.AddPlugin(middleware.Deduplicate(store, byID, options...))
 	} else {
 		router.AddMiddleware(
-			must(middleware.NewFailureHandling(store, &s.poison, nil, orStock(d.service)+".poison", logger))(r),
+			must(middleware.NewFailureHandling(store, &s.poison, nil, cmp.Or(d.poisonTopic, orStock(d.service)+".poison"), logger))(r),
 			must(middleware.NewPartitioning(d.entity, logger))(r),
 			must(middleware.NewDeduplication(store, byID, append(as[middleware.DeduplicationOption](d.options), logger)...))(r),
 		)

@@ -66,6 +66,50 @@ func TestHandlersNameIsCheckedOnAQueueWithoutAConsumerGroup(t *testing.T) {
 	})
 }
 
+func TestServiceWaitsUnderAnotherServicesHandlerNameOnAnySubscriber(t *testing.T) {
+	t.Parallel()
+	for name, hidesGroup := range map[string][2]bool{"both": {true, true}, "the owner": {true, false}, "the other": {false, true}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			onOne(t, func(r *rig) {
+				r.deploy(deployment{hidesGroup: hidesGroup[0]}).deliverAndWantAck(change("1", "a", 1, "sold"))
+
+				billing := deployment{service: "billing", group: "billing", hidesGroup: hidesGroup[1]}
+				refusal := r.deploy(billing).deliverAndWantWait(change("1", "a", 1, "sold"))
+				require.Contains(r, refusal, `belongs to the service "stock"`)
+
+				named := billing
+				named.handler = "billing"
+				r.deploy(named).deliverAndWantAck(change("1", "a", 1, "sold"))
+				r.wantEffects("1", "1")
+
+				r.exec(statementInRefusal.FindString(refusal)) // The handler moves for good.
+				r.deploy(deployment{service: "warehouse", hidesGroup: true}).deliverAndWantAck(change("1", "a", 1, "sold"))
+				r.wantEffects("1", "1")
+			})
+		})
+	}
+}
+
+func TestServiceWithoutAKnownGroupKeepsItsHandlerThroughChanges(t *testing.T) {
+	t.Parallel()
+	onOne(t, func(r *rig) {
+		for _, next := range []deployment{
+			{hidesGroup: true},
+			{hidesGroup: true, service: "warehouse", poisonTopic: "stock.poison"},
+			{hidesGroup: true, service: "warehouse"},
+			{service: "warehouse"}, // It moves to this library's subscriber, and back.
+			{hidesGroup: true, service: "warehouse"},
+			{hidesGroup: true, service: "warehouse", isPlugin: true},
+		} {
+			s := r.deploy(next)
+			s.deliverAndWantAck(change("1", "a", 1, "sold"))
+			s.stop()
+		}
+		r.wantEffects("1")
+	})
+}
+
 func TestServiceKeepsItsHandlerThroughChanges(t *testing.T) {
 	t.Parallel()
 	deploying(t, func(r *rig, d deployment) {

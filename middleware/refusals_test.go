@@ -93,9 +93,12 @@ func TestDeadLetterSaysWhetherALateRequeueMatters(t *testing.T) {
 		build      func(r *failureRig) chain
 		needsOrder bool
 	}{
-		"partitioned":     {func(r *failureRig) chain { return plainSetUps["no version"](r.plainRig) }, true},
-		"stale rejection": {func(r *failureRig) chain { return plainSetUps["all three"](r.plainRig) }, false},
-		"not partitioned": {func(r *failureRig) chain { return chain{r.deduplication()} }, false},
+		"partitioned":                          {func(r *failureRig) chain { return plainSetUps["no version"](r.plainRig) }, true},
+		"stale rejection":                      {func(r *failureRig) chain { return plainSetUps["all three"](r.plainRig) }, false},
+		"not partitioned":                      {func(r *failureRig) chain { return chain{r.deduplication()} }, true},
+		"no middlewares":                       {func(*failureRig) chain { return nil }, true},
+		"stale rejection without partitioning": {func(r *failureRig) chain { return chain{r.deduplication(), r.staleRejection()} }, false},
+		"failure before partitioning":          {func(r *failureRig) chain { return chain{before(alwaysFails), r.partitioning()} }, true},
 		"RejectStale": {func(r *failureRig) chain {
 			return chain{r.partitioning(), r.deduplication(middleware.RejectStale(byOrder, orderVersion))}
 		}, false},
@@ -108,6 +111,16 @@ func TestDeadLetterSaysWhetherALateRequeueMatters(t *testing.T) {
 			wantEqual(r, test.needsOrder, strings.Contains(r.poisoned.messages()[0].Metadata[envelope.PoisonedSubscriber], "order"))
 		})
 	}
+}
+
+func TestFailureHandlingWithAnyOrderMarksNoDeadLetter(t *testing.T) {
+	t.Parallel()
+	virtualFailures(t, "plain", func(r *failureRig) {
+		r.start(alwaysFails, chain{r.failureHandling(singleAttempt, middleware.AnyOrder()), r.partitioning(), r.deduplication()})
+		r.sendAndSleep("1", time.Second)
+		r.wantDeadLetters("1")
+		wantEqual(r, false, envelope.OriginOf(r.poisoned.messages()[0].Metadata).NeedsOrder)
+	})
 }
 
 func TestWatermillsDeduplicatorLosesNoFailedMessage(t *testing.T) {
@@ -172,9 +185,8 @@ func TestProtectedHandlerOfThePoisonTopicWaitsUnlessItIsNamed(t *testing.T) {
 		"excepted":                          {nil, middleware.ExceptHandlers("alerts"), 2},
 		"named":                             {nil, middleware.Handlers("alerts"), 1},
 	} {
-		virtualFailures(t, name, func(r *failureRig) {
+		sendTwice := func(r *failureRig) {
 			broker := aheadtest.NewSingleShard()
-			r.router.AddMiddleware(r.failureHandling(test.ofFailureHandling), r.partitioning(test.option), r.deduplication(test.option))
 			r.router.AddConsumerHandler("alerts", "poison", broker, func(*message.Message) error { r.calls.Add(1); return nil })
 			r.run(r.router)
 			broker.Send(deadLetterOf("orders"), deadLetterOf("orders"))
@@ -182,6 +194,15 @@ func TestProtectedHandlerOfThePoisonTopicWaitsUnlessItIsNamed(t *testing.T) {
 			wantEqual(r, test.calls, r.calls.Load())
 			wantEqual(r, test.calls == 0, r.countWarnings("reads the poison topic") > 0)
 			r.wantNothingSetAside()
+		}
+		virtualFailures(t, name+", plain", func(r *failureRig) {
+			r.router.AddMiddleware(r.failureHandling(test.ofFailureHandling), r.partitioning(test.option), r.deduplication(test.option))
+			sendTwice(r)
+		})
+		virtualFailures(t, name+", plugin", func(r *failureRig) {
+			r.router.AddMiddleware(r.failureHandling(test.ofFailureHandling))
+			r.addPlugin(test.option)
+			sendTwice(r)
 		})
 	}
 }

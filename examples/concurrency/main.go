@@ -1,9 +1,6 @@
 // Concurrency needs the plugin. It runs a handler that waits for many orders in parallel. With the plain middlewares,
 // give Concurrency to NewPartitioning instead, as examples/readme does.
 //
-// The payload is stored as it is. Let it name the order, as in {"ID":"7","Status":"paid"}, because only payloads are
-// compared when a producer reuses an event's id.
-//
 //	CREATE TABLE history (number serial PRIMARY KEY, order_id text, event text);
 package main
 

@@ -65,7 +65,7 @@ func main() {
 	check(publisher.Close())
 }
 
-// order is the payload. It has the order's id, because only payloads are compared when a producer reuses an event's id.
+// order is the payload.
 type order struct{ ID, Status string }
 
 func saveStatus(msg *message.Message) error {

@@ -98,7 +98,7 @@ func main() {
 	}
 }
 
-// event is a payload. It names the order, because only payloads are compared when a producer reuses an event's id.
+// event is a payload.
 type event struct{ OrderID, Status, Product string }
 
 func decode(msg *message.Message) (event, error) {

@@ -8,9 +8,6 @@
 // Tenant "eu" reads the topic "orders.eu". Each database needs this table:
 //
 //	CREATE TABLE history (number bigserial PRIMARY KEY, order_id text, event text);
-//
-// The payload is stored as it is. Let it name the order, as in {"ID":"7","Status":"paid"}, because only payloads are
-// compared when a producer reuses an event's id.
 package main
 
 import (

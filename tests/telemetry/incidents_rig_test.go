@@ -170,9 +170,10 @@ func (s *shop) startInstance() {
 		if s.timeout > 0 {
 			router.AddMiddleware(watermillmw.Timeout(s.timeout))
 		}
+		dropsBackfills := middleware.Fingerprint(func(msg *message.Message) []byte { return msg.Payload })
 		router.AddMiddleware(
 			must(middleware.NewPartitioning(orderID, middleware.Concurrency(16), quiet))(s),
-			must(middleware.NewDeduplication(store, key, report, quiet))(s),
+			must(middleware.NewDeduplication(store, key, dropsBackfills, report, quiet))(s),
 			must(middleware.NewStaleRejection(store, orderID, version, quiet))(s))
 	}
 	router.AddConsumerHandler("stock", s.topic, subscriber, s.handle)

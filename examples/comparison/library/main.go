@@ -1,9 +1,6 @@
 // Library is the program ../byhand with the plain middlewares. docs/start/choosing.md compares the two.
 // It reads the Kafka topic in TOPIC, whose record key is the order. That topic and TOPIC.poison must exist.
 //
-// The payload is stored as it is. Let it name the order, as in {"ID":"7","Status":"paid"}, because only payloads are
-// compared when a producer reuses an event's id.
-//
 //	CREATE TABLE statuses (number serial PRIMARY KEY, order_id text, status text CHECK (status <> ''));
 package main
 

@@ -187,11 +187,12 @@ func (e *Executor) updateIdentity(ctx context.Context, h Hold, row *heldstore.Me
 	return e.updatePlace(ctx, row, &snap.identity, h.Failure)
 }
 
-// updatePlace moves a held message once its entity is known, or it turns out not to be a new event at all.
+// updatePlace moves a held message once its entity is known, or it turns out to block nothing.
 func (e *Executor) updatePlace(ctx context.Context, row *heldstore.Message, id *identity, failure *Failure) error {
 	place := e.placeFor(id, row.Message, failure)
 	isIdentified := place.Lane != "" && place.Lane == id.entity
-	if !isIdentified && failure.Reason != heldstore.TooOld && failure.Reason != heldstore.Conflict {
+	leavesLane := failure.Reason == heldstore.TooOld || failure.Reason == heldstore.Conflict || e.isTieOutsideSequence(failure)
+	if !isIdentified && !leavesLane {
 		return nil
 	}
 	if isIdentified && e.Policy.Extractors.Position == nil && sqldb.EncodeKey(place.Lane) == row.Entity {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
+	"github.com/watermillidempotent/watermill-idempotent/internal/guards"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
@@ -36,6 +37,8 @@ func (e *Executor) placeFor(id *identity, msg *message.Message, failure *Failure
 	case failure.Reason == heldstore.Permanent && errors.Is(failure.Err, producer.ErrFenced):
 		// A fenced producer's message must not block the producer that has succeeded it.
 		return heldstore.Place{}
+	case e.isTieOutsideSequence(failure):
+		return heldstore.Place{}
 	case extractors.Position != nil && id.sequenceNumber() < 1:
 		// The message has no valid sequence number. Later events wait for the missing number anyway.
 		return heldstore.Place{}
@@ -45,6 +48,12 @@ func (e *Executor) placeFor(id *identity, msg *message.Message, failure *Failure
 		return heldstore.Place{Lane: id.entity}
 	}
 	return heldstore.Place{Lane: e.partitionLane(msg)}
+}
+
+// isTieOutsideSequence reports whether a failure is an equal version that blocks nothing, since any newer version replaces
+// it. In a sequence it keeps its place, because only skipping it there lets its successors run.
+func (e *Executor) isTieOutsideSequence(failure *Failure) bool {
+	return e.Policy.Extractors.Position == nil && errors.Is(failure.Err, guards.ErrTie)
 }
 
 // queueBehind returns the lane and position for a failed message: behind the held messages that must come first, or
@@ -168,7 +177,8 @@ var errUnknownEntity = errors.New("KeepOrder cannot tell the entity of messages 
 
 func (e *Executor) assignLane(ctx context.Context, row *heldstore.Message) error {
 	record := HeldInput(row).stored
-	hasNoLaneOnPurpose := row.Entity == "" && (record.Ordered || strings.Contains(row.Error, producer.ErrFenced.Error()))
+	blocksNothing := strings.Contains(row.Error, producer.ErrFenced.Error()) || strings.Contains(row.Error, guards.ErrTie.Error())
+	hasNoLaneOnPurpose := row.Entity == "" && (record.Ordered || blocksNothing)
 	if hasNoLaneOnPurpose || strings.HasPrefix(row.Entity, heldstore.PartitionLanePrefix) {
 		return nil
 	}

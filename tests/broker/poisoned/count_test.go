@@ -204,7 +204,7 @@ func TestCountOfThreeInstancesFollowsTheList(t *testing.T) {
 		}
 		requeue := func(uuids ...string) {
 			before := calls.Load()
-			options := broker.RepairOptions{AllGroups: r.isKafka()}
+			options := broker.RepairOptions{AllGroups: r.isKafka(), AnyOrder: true}
 			require.Len(r, uuids, testdb.Must(r.poisonQueue().Requeue(r.Context(), withUUIDs(uuids...), options))(r))
 			r.await("the requeued events", func() bool { return calls.Load() >= before+int64(len(uuids)) })
 		}

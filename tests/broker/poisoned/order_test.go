@@ -22,7 +22,7 @@ var noLog = middleware.Logger(watermill.NopLogger{})
 
 // startPartitioned runs a recorder whose handler is partitioned by order.
 func (r *rig) startPartitioned(options ...middleware.PartitioningOption) *recorder {
-	return r.startRecorder(testdb.Must(middleware.NewPartitioning(byOrder, append(options, noLog)...))(r))
+	return r.startRecorderBehind(defaultHandling, testdb.Must(middleware.NewPartitioning(byOrder, append(options, noLog)...))(r))
 }
 
 func TestEventThatLaterOnesMayHaveOvertakenIsRequeuedOnlyWithAnyOrder(t *testing.T) {
@@ -38,6 +38,18 @@ func TestEventThatLaterOnesMayHaveOvertakenIsRequeuedOnlyWithAnyOrder(t *testing
 		require.Len(r, r.list(r.poisonTopic), 2)
 
 		r.runPoisonedCommand("requeue", "added", "--any-order")
+		require.Equal(r, "added", s.next().UUID)
+	})
+}
+
+func TestEventOfAHandlerWithoutPartitioningIsRequeuedOnlyWithAnyOrder(t *testing.T) {
+	on(t, []setUp{shardsOn4}, func(r *rig) {
+		s := r.startRecorderBehind(defaultHandling)
+		require.NoError(r, r.publisher.Publish(r.topic, event("added", "order-7")))
+		s.repairAfterDeadLetters(1)
+		require.Contains(r, r.poisonedFails("requeue", "--all", "--yes"), "add --any-order")
+
+		r.runPoisonedCommand("requeue", "--all", "--yes", "--any-order")
 		require.Equal(r, "added", s.next().UUID)
 	})
 }

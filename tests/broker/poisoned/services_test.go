@@ -23,11 +23,13 @@ type recorder struct {
 	handled    chan *message.Message
 }
 
-func (r *rig) startRecorder(further ...message.HandlerMiddleware) *recorder {
+func (r *rig) startRecorder() *recorder { return r.startRecorderBehind(ownHandling) }
+
+func (r *rig) startRecorderBehind(handling failureHandling, further ...message.HandlerMiddleware) *recorder {
 	s := &recorder{rig: r, handled: make(chan *message.Message, 100)}
 	r.createTopics(r.topic, r.poisonTopic)
 	router := message.NewDefaultRouter(watermill.NopLogger{})
-	router.AddMiddleware(append(ownHandling(r, nil), further...)...)
+	router.AddMiddleware(append(handling(r, nil), further...)...)
 	router.AddConsumerHandler("reserve", r.topic, r.subscriber, func(msg *message.Message) error {
 		if !s.isRepaired.Load() {
 			return errBroken

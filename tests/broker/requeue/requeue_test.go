@@ -158,7 +158,7 @@ func (s *site) serve() <-chan *message.Message {
 		return nil, middleware.Permanent(errors.New(strings.Repeat("unknown product ", 500)))
 	}
 	quiet := middleware.Logger(watermill.NopLogger{})
-	own := testdb.Must(middleware.NewFailureHandling(nil, s.publisher, s.subscriber, s.poisonTopic(), quiet))(s)(fail)
+	own := testdb.Must(middleware.NewFailureHandling(nil, s.publisher, s.subscriber, s.poisonTopic(), quiet, middleware.AnyOrder()))(s)(fail)
 	watermills := testdb.Must(watermillmw.PoisonQueue(s.publisher, s.poisonTopic()))(s)(fail)
 
 	var deliveries atomic.Int64

@@ -168,7 +168,11 @@ func (s *shop) discardBacklog() {
 // tryRepair runs poisoned for a service's first handler, with the flags that "On Watermill's own clients" adds.
 func (s *shop) tryRepair(v service, command string) (string, error) {
 	args := strings.Fields(command)
-	switch isRequeue := args[0] == "requeue"; {
+	isRequeue := args[0] == "requeue"
+	if isRequeue {
+		args = append(args, "--any-order") // Sales have no stale rejection, and their order does not matter.
+	}
+	switch {
 	case v.clients == unchangedAMQP:
 		args = append(args, "--queue", s.poisonTopicOf(v.name)+"_"+v.name)
 		if isRequeue {

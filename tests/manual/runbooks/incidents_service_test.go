@@ -90,12 +90,13 @@ func (d deployment) serve(report func(string)) error {
 
 	router := message.NewDefaultRouter(logger)
 	router.AddPlugin(plugin.SignalsHandler)
-	router.AddMiddleware(must(middleware.NewFailureHandling(store, publisher, subscriber, d.poisonTopic(), quickRetries, metrics)))
+	router.AddMiddleware(must(middleware.NewFailureHandling(store, publisher, subscriber, d.poisonTopic(),
+		quickRetries, metrics, middleware.AnyOrder())))
 	if d.HasQuarantine {
 		router.AddMiddleware(quarantine.Middleware(app.Key))
 	}
 	router.AddMiddleware(
-		must(middleware.NewPartitioning(app.Entity, middleware.Concurrency(16), middleware.AnyOrder())),
+		must(middleware.NewPartitioning(app.Entity, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, app.Key, metrics)),
 	)
 	router.AddConsumerHandler(d.Handler, d.Topic, subscriber, d.handler(report))
