@@ -149,8 +149,7 @@ func TestCancelKeepsTheFilterAndBackReturnsToThePreview(t *testing.T) {
 	p.open(q.site + "held?entity=order-3")
 	p.submit("document.querySelector('tbody input').click(); document.querySelector('[value=skip]').click()", "Skip 1 message?")
 	p.submit("document.querySelector('.confirm a').click()", "1 message matches")
-	p.run("history.back()", nil)
-	wait.Until(t, "the preview", func() bool { return p.text("h1") == "Skip 1 message?" })
+	p.submit("history.back()", "Skip 1 message?")
 }
 
 func TestOverviewRefreshesWhileOneOfItsControlsHasTheFocus(t *testing.T) {

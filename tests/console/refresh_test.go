@@ -6,7 +6,6 @@ import (
 	"github.com/stretchr/testify/assert"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
-	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 )
 
 // selectText selects an element's text, as with the mouse.
@@ -81,7 +80,6 @@ func TestReloadEndsTheNoteOfAnActionAndBackShowsNoError(t *testing.T) {
 	p.submit("document.querySelector('.confirm button').click()", "Done: 1 skipped")
 	p.submit("location.reload()", "order-1")
 	assert.Empty(t, p.text("[role=status]"))
-	p.run("history.back()", nil)
-	wait.Until(t, "the preview of what is gone", func() bool { return p.text("h1") == "Nothing is left to skip" })
+	p.submit("history.back()", "Nothing is left to skip")
 	assert.Empty(t, p.problems)
 }
