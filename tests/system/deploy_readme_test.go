@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -34,8 +35,8 @@ import (
 const lastRelease, currentCode = "release", "current"
 
 // The README's service has an outbox, a ledger call and KeyFor here. The last release and today's code run it side by
-// side, under traffic with duplicates. Each is killed during a call, which the other must repeat with the same keys.
-// Then today's code runs alone, and is rolled back.
+// side, under traffic with duplicates and ties. Each is killed during a call, which the other must repeat with the same
+// keys. Then today's code runs alone, and is rolled back. Each must poison a tie with an event that the other has applied.
 func TestRollingDeployOfTheREADMEsServiceKeepsEffectsAndIdempotencyKeys(t *testing.T) {
 	t.Parallel()
 	if env.Number(t, "DEPLOY_ROUNDS", 0) == 0 {
@@ -54,6 +55,7 @@ func TestRollingDeployOfTheREADMEsServiceKeepsEffectsAndIdempotencyKeys(t *testi
 			stopTraffic := b.startTraffic()
 			defer stopTraffic()
 			b.awaitEffectsOf(lastRelease)
+			b.applyAlone(lastRelease, newStatusEvent(upgradedOrder, 1))
 
 			b.deploy(currentCode)
 			b.awaitEffectsOf(currentCode, lastRelease)
@@ -64,10 +66,13 @@ func TestRollingDeployOfTheREADMEsServiceKeepsEffectsAndIdempotencyKeys(t *testi
 			b.deploy(currentCode)
 			b.end(lastRelease, (*child.Process).Terminate)
 			b.awaitEffectsOf(currentCode)
+			b.applyAlone(currentCode, b.newTie(upgradedOrder, 1), newStatusEvent(upgradedOrder, 2))
+			b.applyAlone(currentCode, newStatusEvent(rolledBackOrder, 1))
 
 			b.deploy(lastRelease)
 			b.end(currentCode, (*child.Process).Terminate)
 			b.awaitEffectsOf(lastRelease)
+			b.applyAlone(lastRelease, b.newTie(rolledBackOrder, 1), newStatusEvent(rolledBackOrder, 2))
 			b.accountFor(stopTraffic())
 		})
 	}
@@ -100,6 +105,7 @@ type billing struct {
 	// The trial's mutex guards these.
 	calls     map[string][]providerCall // by event
 	invoices  map[string]bool           // by UUID
+	ties      []string                  // the ids of those that were sent
 	holdNext  string                    // The provider never answers the next call of this version.
 	heldEvent string                    // the event of that call
 }
@@ -107,6 +113,15 @@ type billing struct {
 type providerCall struct{ version, keys string }
 
 const billingOrders, billingShards = 32, 8 // The latter is the default of broker.Open.
+
+// These orders get none of the traffic. Each has two versions, of which the first is applied before a deploy, and the
+// second after it.
+const (
+	upgradedOrder = billingOrders + iota
+	rolledBackOrder
+
+	eventsBesideTraffic = 4
+)
 
 func newBilling(t *testing.T, brokerURL string, binaries map[string]string) *billing {
 	database, topic := testdb.Create(t, testdb.PGX), "billing-"+watermill.NewShortUUID()
@@ -180,6 +195,13 @@ func (b *billing) awaitEffectsOf(versions ...string) {
 	}
 }
 
+// applyAlone publishes events of one order while only one version runs, and waits for the effect of the last event.
+func (b *billing) applyAlone(version string, events ...*message.Message) {
+	require.NoError(b, b.publisher.Publish(b.Topic, events...))
+	last := events[len(events)-1].Metadata.Get("event_id")
+	b.awaitRows(1, "effects WHERE version = '"+version+"' AND event = '"+last+"'")
+}
+
 // killDuringACall returns when the other version has repeated that call.
 func (b *billing) killDuringACall(version string) {
 	b.mu.Lock()
@@ -204,7 +226,7 @@ func (b *billing) awaitLocked(what string, condition func() bool) {
 }
 
 // startTraffic keeps publishing the next version of each order, and a duplicate of an earlier event for every fourth.
-// Stop returns the last version.
+// For every sixteenth, a tie with the previous version comes first. Stop returns the last version.
 func (b *billing) startTraffic() (stop func() (lastVersion int)) {
 	ctx, cancel := context.WithCancel(b.Context())
 	var producer sync.WaitGroup
@@ -214,6 +236,9 @@ func (b *billing) startTraffic() (stop func() (lastVersion int)) {
 			version++
 			var burst []*message.Message
 			for order := range billingOrders {
+				if version > 1 && order%16 == version%16 {
+					burst = append(burst, b.newTie(order, version-1))
+				}
 				burst = append(burst, newStatusEvent(order, version))
 				if order%4 == version%4 {
 					burst = append(burst, newStatusEvent(order, 1+(order*7)%version))
@@ -235,17 +260,30 @@ func newStatusEvent(order, version int) *message.Message {
 	return msg
 }
 
-// accountFor requires one effect, one invoice and one pair of idempotency keys for each event, and no dead letter.
+// newTie returns an event with a new id and another payload at an order's version.
+func (b *billing) newTie(order, version int) *message.Message {
+	tie, id := newStatusEvent(order, version), fmt.Sprintf("tie-%d-%d", order, version)
+	tie.Payload, tie.Metadata["event_id"] = fmt.Appendf(nil, `{"ID": "%d", "Status": "tie"}`, order), id
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.ties = append(b.ties, id)
+	return tie
+}
+
+// accountFor requires one effect, one invoice and one pair of idempotency keys for each event. The ties must have none
+// of these, and be the only dead letters.
 func (b *billing) accountFor(lastVersion int) {
 	b.awaitRows(billingOrders, fmt.Sprintf("orders WHERE status = '%d'", lastVersion))
-	events := billingOrders * lastVersion
+	events := billingOrders*lastVersion + eventsBesideTraffic
 	assert.Equal(b, events, b.count("SELECT COUNT(DISTINCT event) FROM effects"), "events with an effect")
 	assert.Equal(b, events, b.rows("effects"), "effects")
 
 	queue := check(clients.NewPoisonQueue(b.job.BrokerURL, clients.Config{Group: b.Topic}, b.Topic+".poison", clients.PoisonOptions{}))(b)
+	poisoned := map[string]bool{} // A kill can repeat a dead letter.
 	for letter, err := range queue.List(b.Context(), nil) {
 		require.NoError(b, err)
-		b.Errorf("an event is poisoned: %v", letter.Message.Metadata)
+		poisoned[letter.Message.Metadata.Get("event_id")] = true
+		assert.Contains(b, string(letter.Message.Payload), "tie", "an event is poisoned: %v", letter.Message.Metadata)
 	}
 
 	testdb.Await(b, b.db, 0, "SELECT COUNT(*) FROM output_messages")
@@ -257,6 +295,7 @@ func (b *billing) accountFor(lastVersion int) {
 
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	assert.ElementsMatch(b, b.ties, slices.Collect(maps.Keys(poisoned)), "dead letters")
 	assert.Len(b, b.invoices, events, "invoices")
 	keys := map[string]bool{}
 	for event, calls := range b.calls {
@@ -266,5 +305,5 @@ func (b *billing) accountFor(lastVersion int) {
 		}
 	}
 	assert.Len(b, keys, events, "pairs of idempotency keys")
-	b.Logf("%d events, %d of them on today's code", events, b.rows("effects WHERE version = '"+currentCode+"'"))
+	b.Logf("%d ties; %d events, %d of them on today's code", len(b.ties), events, b.rows("effects WHERE version = '"+currentCode+"'"))
 }
