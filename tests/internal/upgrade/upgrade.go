@@ -1,7 +1,10 @@
 // Package upgrade applies the changelog's checklist to Go code that was written for the last release.
 package upgrade
 
-import "slices"
+import (
+	"regexp"
+	"slices"
+)
 
 // Step is a step of the checklist that changes code.
 type Step struct {
@@ -29,4 +32,26 @@ func Code(code string) string {
 }
 
 // Steps are those that the release's examples and set-ups need, in the order in which to apply them.
-var Steps []Step
+var Steps = []Step{
+	{
+		Name:    "a requeue for a handler without stale rejection has AnyOrder",
+		rewrite: replace(`broker\.RepairOptions\{`, "${0}AnyOrder: true,"),
+		only:    []string{"examples/poisonqueue/poisonqueue.go"},
+	},
+	{
+		Name: "a decorator of a Kafka subscriber passes InitializePoisonTopic on",
+		rewrite: replace(`type shardPublisher interface`, `
+			func (s *prefixingSubscriber) InitializePoisonTopic(topic string) error {
+				if ours, ok := s.shardSubscriber.(*broker.Subscriber); ok {
+					return ours.InitializePoisonTopic(s.prefix + topic)
+				}
+				return s.SubscribeInitialize(topic)
+			}
+			$0`),
+		only: []string{"examples/recipes/rig_brokers_test.go"},
+	},
+}
+
+func replace(pattern, replacement string) func(string) string {
+	return func(code string) string { return regexp.MustCompile(pattern).ReplaceAllString(code, replacement) }
+}
