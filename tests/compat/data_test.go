@@ -79,7 +79,7 @@ func (c storedData) continueOnEachServer(t *testing.T) {
 		}
 		require.NoError(t, gob.NewDecoder(u.runBaseline()).Decode(&u.handover))
 		u.runBaseline("-crash")
-		u.requireRowsInEveryTable()
+		u.requireRowsInEveryTable(c.format)
 		u.awaitEndOfOldHeartbeats()
 
 		config := shop.Config{DB: u.db, LedgerDB: u.ledgerDB, Driver: database.Driver.Name}
@@ -135,7 +135,7 @@ func (u *shopUpgrade) runBaseline(flags ...string) *bytes.Buffer {
 }
 
 // requireRowsInEveryTable takes the list of tables from the baseline's schema files.
-func (u *shopUpgrade) requireRowsInEveryTable() {
+func (u *shopUpgrade) requireRowsInEveryTable(format int) {
 	createTable := regexp.MustCompile(`CREATE TABLE IF NOT EXISTS \{?(\w+)`)
 	var files []string
 	for _, folder := range []string{"*/schema", "*/*/schema"} { // The releases keep them at different depths.
@@ -146,6 +146,9 @@ func (u *shopUpgrade) requireRowsInEveryTable() {
 	for _, file := range files {
 		for _, match := range createTable.FindAllSubmatch(testdb.Must(os.ReadFile(file))(u.t), -1) {
 			db, table := u.db, string(match[1])
+			if table == "handler_instances" && format >= 6 {
+				continue // Such a release only reads it.
+			}
 			if table == "external_effects" {
 				db = u.ledgerDB
 			}
