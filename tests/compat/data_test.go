@@ -198,7 +198,7 @@ func (u *shopUpgrade) continueFormat6() {
 	tie := shop.Event{Name: "status-tie"}.Message()
 	tie.Metadata.Set("number", "5")
 	require.NoError(t, u.shop.Input.Publish(shop.Status, tie))
-	erase := testdb.Must(operate.Preview(ctx, store, operate.Erase, operate.Filter{Entity: "status"}))(t)
+	erase := testdb.Must(operate.Preview(ctx, store, operate.Erase, operate.Filter{Find: tie.UUID}))(t)
 	erased, _, err := operate.Do(ctx, store, erase, "operator", "it is not newer")
 	require.NoError(t, err)
 	require.Equal(t, 1, erased, "held events with the stored version")
