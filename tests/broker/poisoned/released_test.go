@@ -104,7 +104,7 @@ func TestReleasedCommandAndTodaysContinueEachOther(t *testing.T) {
 	})
 }
 
-// Today's dead letters also say where their record is, and that their handler keeps an order.
+// Today's dead letters say that their handler keeps an order, which the last release's command must respect.
 func TestReleasedCommandRequeuesTheDeadLettersOfTodaysService(t *testing.T) {
 	released := releasedCommand(t)
 	on(t, []setUp{shardsOn4, kafka}, func(r *rig) {
@@ -112,7 +112,9 @@ func TestReleasedCommandRequeuesTheDeadLettersOfTodaysService(t *testing.T) {
 		require.NoError(r, r.publisher.Publish(r.topic, event("1", "order-7"), event("2", "order-7")))
 		s.repairAfterDeadLetters(2)
 		require.Contains(r, r.runAndWantExit(0, r.command(released, "list")), "order-7")
-		r.runAndWantExit(0, r.command(released, "requeue", "--all", "--yes"))
+		r.runAndWantExit(1, r.command(released, "requeue", "--all", "--yes"))
+		require.Len(r, r.list(r.poisonTopic), 2)
+		r.runAndWantExit(0, r.command(released, "requeue", "--all", "--yes", "--any-order"))
 		require.Equal(r, "12", s.next().UUID+s.next().UUID)
 		require.Empty(r, r.list(r.poisonTopic))
 	})
