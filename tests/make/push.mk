@@ -1,0 +1,39 @@
+# The parts of make test-all that CI runs for each push. The other parts are left to make nightly.
+
+.PHONY: test-mariadb test-race test-faults
+
+# The library's packages whose tests create databases.
+DATABASE_PACKAGES = $$(go list -f '{{.ImportPath}} {{.TestImports}} {{.XTestImports}}' ./... | awk '/testutil\/testdb/ { print $$1 }')
+
+## test-mariadb: the library's tests on MariaDB, which make test leaves out
+# With these flags, go test reuses the binaries that make test has linked.
+test-mariadb:
+	TEST_ONLY_SERVERS=$(MYSQL) $(SERVICES) run $(MYSQL) -- \
+		$(GOTEST) -p $(JOBS) -o .services/bin/ -ldflags='-s -w' $(DATABASE_PACKAGES)
+
+# These packages have goroutines that run only on PostgreSQL.
+POSTGRES_RACES = ./internal/core ./deduplicator/pgxstore
+
+## test-race: the library's tests with the race detector, on SQLite and the brokers. Two packages also run on PostgreSQL
+test-race:
+	status=0; \
+	TEST_ONLY_SERVERS=sqlite,redis,amqp,kafka $(SERVICES) run redis amqp kafka -- \
+		$(GOTEST) -p $(JOBS) $(RACE) ./middleware $$(go list ./... | grep -vxF "$$(go list $(POSTGRES_RACES))") || status=1; \
+	TEST_ONLY_SERVERS=sqlite,postgres,pgbouncer $(SERVICES) run postgres -- \
+		$(GOTEST) -p $(JOBS) $(RACE) $(POSTGRES_RACES) && exit $$status
+
+# go test succeeds if -run matches nothing. So $(call expect,N,PATTERN) reads its verbose output, and fails unless N
+# tests whose lines match the pattern have passed.
+expect = awk '/$(2)/ && /--- PASS/ { passed++ } !/^=== / { print; fflush() } \
+	END { if (passed != $(1)) print "FAIL: " passed + 0 " of the $(1) selected tests have passed"; exit passed != $(1) }'
+
+## test-faults: the simulator, the model, dying workers, and the accounting of the README's set-up on each broker
+# TestWeakerRules only checks that the mutation patches apply. Only the long form of the accounting has that set-up.
+test-faults: SHELL = /bin/bash -o pipefail
+test-faults:
+	status=0; \
+	$(GOTEST) -p $(JOBS) ./tests/system/sim ./tests/model || status=1; \
+	$(SERVICES) run postgres $(MYSQL) amqp kafka -- $(GOTEST) -v ./tests/system \
+		-run '^(TestAWorkerDiesAtEachMoment|TestWeakerRules)$$' | $(call expect,2,^---) || status=1; \
+	TEST_LONG=1 $(SERVICES) run postgres amqp4 kafka -- $(GOTEST) -v ./tests/system/accounting \
+		-run '^TestEveryMessageIsAccountedFor$$/^(amqp4|kafka),url,plain$$' | $(call expect,2,url.plain) && exit $$status
