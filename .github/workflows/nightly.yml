@@ -18,7 +18,7 @@ jobs:
       matrix:
         include:
           - steps: demo test
-          - steps: lint
+          - steps: lint lint-cloud
           - { steps: test-all, parts: test-library }
           - { steps: test-all, parts: test-integration }
           - { steps: test-all, parts: test-heavy }

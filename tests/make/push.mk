@@ -11,16 +11,18 @@ test-mariadb:
 	TEST_ONLY_SERVERS=$(MYSQL) $(SERVICES) run $(MYSQL) -- \
 		$(GOTEST) -p $(JOBS) -o .services/bin/ -ldflags='-s -w' $(DATABASE_PACKAGES)
 
-# These packages have goroutines that run only on PostgreSQL.
-POSTGRES_RACES = ./internal/core ./deduplicator/pgxstore
+# The packages whose goroutines run in a service. The tests of middleware cover the engine, and are the slowest.
+RACE_PACKAGES = ./middleware ./middleware/telemetry ./ordering/... $(addprefix ./deduplicator/,ledger redisstore) \
+	$(addprefix ./internal/,async core/limiter drain engine/... prefetch routerbind scheduler sqldb/...) \
+	$(addprefix ./internal/tables/,membership outbox poll storejobs)
 
-## test-race: the library's tests with the race detector, on SQLite and the brokers. Two packages also run on PostgreSQL
+## test-race: the race detector on the packages with goroutines, on SQLite and the brokers
+# The package core also runs on PostgreSQL, because it has goroutines for that database alone.
 test-race:
 	status=0; \
 	TEST_ONLY_SERVERS=sqlite,redis,amqp,kafka $(SERVICES) run redis amqp kafka -- \
-		$(GOTEST) -p $(JOBS) $(RACE) ./middleware $$(go list ./... | grep -vxF "$$(go list $(POSTGRES_RACES))") || status=1; \
-	TEST_ONLY_SERVERS=sqlite,postgres,pgbouncer $(SERVICES) run postgres -- \
-		$(GOTEST) -p $(JOBS) $(RACE) $(POSTGRES_RACES) && exit $$status
+		$(GOTEST) -p $(JOBS) $(RACE) $(RACE_PACKAGES) || status=1; \
+	TEST_ONLY_SERVERS=sqlite,postgres $(SERVICES) run postgres -- $(GOTEST) $(RACE) ./internal/core && exit $$status
 
 # go test succeeds if -run matches nothing. So $(call expect,N,PATTERN) reads its verbose output, and fails unless N
 # tests whose lines match the pattern have passed.
