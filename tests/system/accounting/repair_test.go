@@ -7,6 +7,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
 	"testing"
 
@@ -45,16 +47,31 @@ func (t *trial) requeue(poisonTopic string, needsTarget bool) {
 	if t.clients.isUnsharded {
 		source, target = []string{"--queue", poisonTopic + "_stock"}, []string{"--to-queue", t.topic + "_stock"}
 	}
-	command := exec.CommandContext(t.Context(), must(buildPoisoned())(t), "requeue", "--topic", poisonTopic, "--all", "--yes")
-	command.Args = append(command.Args, source...)
+	args := append([]string{"requeue", "--topic", poisonTopic, "--all", "--yes"}, source...)
 	if needsTarget {
-		command.Args = append(command.Args, target...)
+		args = append(args, target...)
 	}
 	if t.protection.rule == anyOrder { // No stale rejection has checked its dead letters.
-		command.Args = append(command.Args, "--any-order")
+		args = append(args, "--any-order")
 	}
+	out, err := t.poisoned(args...)
+	if err != nil && t.hasLeftOnlyAnUnreadableEvent(out) {
+		// If such an event is the first of its process, the handler has not yet shown that it has stale rejection.
+		out, err = t.poisoned(append(args, "--any-order")...)
+	}
+	require.NoError(t, err, "poisoned %v\n%s", args, out)
+	t.keep("poisoned", out)
+}
+
+func (t *trial) poisoned(args ...string) (output string, err error) {
+	command := exec.CommandContext(t.Context(), must(buildPoisoned())(t), args...)
 	command.Env = append(command.Environ(), "BROKER_URL="+t.broker.url)
 	out, err := command.CombinedOutput()
-	require.NoError(t, err, "%s\n%s", command, out)
-	t.keep("poisoned", string(out))
+	return string(out), err
+}
+
+func (t *trial) hasLeftOnlyAnUnreadableEvent(output string) bool {
+	return strings.Contains(output, "left 1 dead letter ") && slices.ContainsFunc(t.traffic, func(e event) bool {
+		return e.fault == unreadable && strings.Contains(output, fmt.Sprintf(`(UUID "uuid-%d") stays`, e.id))
+	})
 }
