@@ -50,6 +50,7 @@ func (e state) message() *message.Message {
 type statusSite struct {
 	*site
 	hasPlugin bool
+	options   []middleware.DeduplicationOption
 
 	mu     sync.Mutex // guards what follows
 	sent   []state    // in order, without duplicates
@@ -103,7 +104,7 @@ func (s *statusSite) startHandler(name string, version ordering.VersionFunc) (st
 		router.AddMiddleware(
 			must(middleware.NewFailureHandling(store, publisher, subscriber, s.group(name)+".poison", logger)),
 			must(middleware.NewPartitioning(app.Entity, middleware.Concurrency(4), logger)),
-			must(middleware.NewDeduplication(store, app.Key, logger)),
+			must(middleware.NewDeduplication(store, app.Key, append(s.options, logger)...)),
 			must(middleware.NewStaleRejection(store, app.Entity, version, logger)),
 		)
 	}

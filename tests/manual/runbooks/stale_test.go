@@ -11,7 +11,9 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 )
 
@@ -156,12 +158,45 @@ func (r versionReset) follow(s *statusSite, dropped int) {
 	require.Equal(s, wantOfOther, s.applied(otherHandler))
 }
 
+// current returns an event with the stored version of each order that a backfill covers.
+func current(era string) []state {
+	return []state{{"first", era, 0}, {"quiet", era, 5}, {"busy", era, 5}}
+}
+
+func TestBackfillTakesEffectOnceAlthoughItsOtherTriesArePoisoned(t *testing.T) {
+	t.Parallel()
+	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
+		const hasPlugin = false
+		s := newStatusSite(t, "rabbitmq", database, hasPlugin)
+		s.start(versionAsSent)
+		s.send(current("live")...)
+		testdb.Exec(t, s.db, s.printed("(UPDATE entity_versions.*);"))
+
+		// A poisoned event leaves no key to wait for, so a last event of each order shows that the others have passed.
+		last := []state{{"first", "last", 9}, {"quiet", "last", 9}, {"busy", "last", 9}}
+		require.NoError(t, s.publishStates(slices.Concat(current("backfill"), current("further backfill"), last)...))
+		app.Await(t, "the last events", func() bool {
+			return testdb.Count(t, s.db, "SELECT COUNT(*) FROM states WHERE era = 'last'") == 2*len(last)
+		})
+
+		want, wantOfOther := map[string][]state{}, map[string][]state{}
+		for i, live := range current("live") {
+			want[live.order] = []state{live, current("backfill")[i], last[i]}
+			wantOfOther[live.order] = []state{live, last[i]}
+		}
+		require.Equal(t, want, s.applied(repairedHandler))
+		require.Equal(t, wantOfOther, s.applied(otherHandler))
+		testdb.Want(t, s.db, 5*len(last), "SELECT COUNT(*) FROM processed_messages") // No other event was dropped.
+	})
+}
+
 func TestBackfillWithTheStoredVersionsTakesEffectOnce(t *testing.T) {
 	t.Parallel()
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 		const hasPlugin = false
 		s := newStatusSite(t, "rabbitmq", database, hasPlugin)
-		current := func(era string) []state { return []state{{"first", era, 0}, {"quiet", era, 5}, {"busy", era, 5}} }
+		// With this option, a repeated state is dropped instead of poisoned, and so its id is recorded.
+		s.options = []middleware.DeduplicationOption{middleware.Fingerprint(func(msg *message.Message) []byte { return msg.Payload })}
 		s.start(versionAsSent)
 		s.send(current("live")...)
 		s.send(current("dropped backfill")...)
