@@ -2,14 +2,14 @@
 
 .PHONY: test-mariadb test-race test-faults
 
-# The library's packages whose tests create databases.
+# The library's packages whose tests create databases. Without any, go test would only run the root package.
 DATABASE_PACKAGES = $$(go list -f '{{.ImportPath}} {{.TestImports}} {{.XTestImports}}' ./... | awk '/testutil\/testdb/ { print $$1 }')
 
 ## test-mariadb: the library's tests on MariaDB, which make test leaves out
 # With these flags, go test reuses the binaries that make test has linked.
 test-mariadb:
-	TEST_ONLY_SERVERS=$(MYSQL) $(SERVICES) run $(MYSQL) -- \
-		$(GOTEST) -p $(JOBS) -o .services/bin/ -ldflags='-s -w' $(DATABASE_PACKAGES)
+	packages=$(DATABASE_PACKAGES) && test -n "$$packages" && TEST_ONLY_SERVERS=$(MYSQL) $(SERVICES) run $(MYSQL) -- \
+		$(GOTEST) -p $(JOBS) -o .services/bin/ -ldflags='-s -w' $$packages
 
 # The packages whose goroutines run in a service. The tests of middleware cover the engine, and are the slowest.
 RACE_PACKAGES = ./middleware ./middleware/telemetry ./ordering/... $(addprefix ./deduplicator/,ledger redisstore) \
@@ -38,4 +38,4 @@ test-faults:
 	$(SERVICES) run postgres $(MYSQL) amqp kafka -- $(GOTEST) -v ./tests/system \
 		-run '^(TestAWorkerDiesAtEachMoment|TestWeakerRules)$$' | $(call expect,2,^---) || status=1; \
 	TEST_LONG=1 $(SERVICES) run postgres amqp4 kafka -- $(GOTEST) -v ./tests/system/accounting \
-		-run '^TestEveryMessageIsAccountedFor$$/^(amqp4|kafka),url,plain$$' | $(call expect,2,url.plain) && exit $$status
+		-run '^TestEveryMessageIsAccountedFor$$/^(amqp4|kafka),readme-clients,readme$$' | $(call expect,2,readme) && exit $$status
