@@ -5,8 +5,10 @@ import (
 	"strconv"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
+	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -29,9 +31,25 @@ const waveOfEvents = 20
 // runWaves handles waves of events, each of another order, until isEnough reports true. It returns how many it has sent.
 func runWaves(t *testing.T, plugin message.RouterPlugin, handle message.NoPublishHandlerFunc, isEnough func() bool) (sent int) {
 	t.Helper()
+	return runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+		router.AddConsumerHandler("stock", "orders", broker, handle)
+	}, isEnough)
+}
+
+func runWavesWithOutputs(t *testing.T, plugin message.RouterPlugin, handle message.HandlerFunc, isEnough func() bool) {
+	t.Helper()
+	runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+		router.AddHandler("shipping", "orders", broker, "out", discard{}, handle)
+	}, isEnough)
+}
+
+func runWavesOn(
+	t *testing.T, plugin message.RouterPlugin, addHandler func(*message.Router, message.Subscriber), isEnough func() bool,
+) (sent int) {
+	t.Helper()
 	broker, router := aheadtest.NewSingleShard(), message.NewDefaultRouter(logs.ToTest(t))
 	router.AddPlugin(plugin)
-	router.AddConsumerHandler("stock", "orders", broker, handle)
+	addHandler(router, broker)
 	defer routers.Run(t, router)()
 	for sent == 0 || !isEnough() {
 		require.Less(t, sent, 50*waveOfEvents, "the events have never run together")
@@ -94,6 +112,38 @@ func TestHookFollowsTheTenantAfterTheStoreHasSetItsRole(t *testing.T) {
 			}, func() bool { return true })
 			assert.Greater(t, int(calls.Load()), sent, "the first event's output was not denied")
 			assert.Empty(t, s.wrong)
+		})
+	}
+}
+
+// The store also sets its own role between a group's messages, for the guards and to store outputs.
+func TestGroupKeepsTheHooksRoleAfterTheStoreHasSetItsOwn(t *testing.T) {
+	t.Parallel()
+	for _, reason := range []string{"guards", "outputs"} {
+		t.Run(reason, func(t *testing.T) {
+			t.Parallel()
+			c := &cell{site: newSite(t, technique{byHook, "role", "PrepareConn"}, joinPool)}
+			runWaves(t, middleware.Deduplicate(c.store, app.Key, middleware.AnyOrder()), func(msg *message.Message) error {
+				_, err := c.db.query(msg.Context(), "SET LOCAL ROLE pg_monitor")
+				return cmp.Or(err, c.publish(msg.Context()))
+			}, func() bool { return true })
+
+			plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
+			if reason == "guards" {
+				plugin = middleware.Deduplicate(c.store, app.Key, middleware.Groups(10),
+					middleware.RejectStale(ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")))
+			}
+			runWavesWithOutputs(t, plugin, func(msg *message.Message) (outputs []*message.Message, err error) {
+				if first, _ := c.firstIn.LoadOrStore(middleware.Tx(msg.Context()), msg.UUID); first != msg.UUID {
+					c.hasShared.Store(true)
+				}
+				if reason == "outputs" {
+					outputs = append(outputs, message.NewMessage(watermill.NewUUID(), nil))
+					delay.Message(outputs[0], delay.For(time.Hour))
+				}
+				return outputs, c.check(withTenant(msg.Context(), c.tenants[1]), c.db.query, "handler", c.tenants[1])
+			}, c.hasShared.Load)
+			assert.Empty(t, c.wrong)
 		})
 	}
 }
