@@ -21,9 +21,10 @@ import (
 // If the error is nil, the key's effect is committed. Ran is false if an earlier call has committed it, and also if the reply
 // to this call's commit was lost. Values that work has computed are then void, and its AfterCommit functions are dropped.
 //
-// Work runs on the calling goroutine, and runs again after a deadlock or a lost connection. If it returns an error or panics,
-// or if ctx ends before the commit, nothing is recorded, and the key can be used again. A panic propagates, as does that of
-// an AfterCommit function after the commit. RunOnce returns the error of work or of ctx, and otherwise usually one of these:
+// Work runs on the calling goroutine, and runs again after a deadlock, a lost connection, or a slow statement in a full pool.
+// If it returns an error or panics, or if ctx ends before the commit, nothing is recorded, and the key can be used again. A
+// panic propagates, as does that of an AfterCommit function after the commit. RunOnce returns the error of work or of ctx,
+// and otherwise usually one of these:
 //   - [deduplicator.ErrNoKey]: the key is empty.
 //   - [deduplicator.ErrConflict]: the key is recorded with other content.
 //   - [deduplicator.ErrUnavailable]: the database is down, or the call has waited for 5 to 10 s for a lock or for another

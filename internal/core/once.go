@@ -14,6 +14,9 @@ import (
 // admissionTime is how long [Store.RunOnce] relies on a result of [Store.Admit], as the middlewares do.
 const admissionTime = time.Minute
 
+// doubtTime is how long [Store.processOnce] remembers a key whose transaction was in doubt.
+const doubtTime = 10 * time.Minute
+
 // RunOnce is middleware.RunOnce, with arguments that are valid.
 //
 // It bypasses the executor, which would run work on another goroutine and might abandon it there. The work of an HTTP
@@ -25,10 +28,8 @@ func (s *Store) RunOnce(ctx context.Context, name, key string, content []byte, w
 	// A key has no known age, so it is accepted as a new one. That is safe because the name is not given to the retention as
 	// a handler's, so its keys stay until the user calls Clean for it.
 	claim := Claim{Handler: name, Key: key, Fingerprint: FingerprintOf(content), Published: s.now()}
-	// Requests share the handlers' slots, so they must not keep them through a long wait for a lock.
-	claim = WithLockWait(claim, new(LockWait))
 	var attempt *txscope.Attempt
-	isNew, err := s.Process(ctx, claim, func(ctx context.Context, tx *Tx) (err error) {
+	isNew, err := s.processOnce(ctx, claim, func(ctx context.Context, tx *Tx) (err error) {
 		attempt = &txscope.Attempt{Grace: txscope.DefaultGrace}
 		call := NewCall(tx)
 		call.Run("", s.Warn, func() { err = work(attempt.Context(call.Context(ctx))) })
@@ -44,6 +45,29 @@ func (s *Store) RunOnce(ctx context.Context, name, key string, content []byte, w
 		attempt.RunHooks(func(hook func()) { hook() })
 	}
 	return isNew, nil
+}
+
+// processOnce is [Store.Process] for a request. Requests share the handlers' slots, so they must not keep them through a
+// long wait for a lock.
+//
+// A transaction in doubt needs another run without the lock limit: see lockwatch.go. That run follows at once if ctx leaves
+// ample time for it, and is otherwise the next call with the same key.
+func (s *Store) processOnce(ctx context.Context, claim Claim, work workFunc) (isNew bool, err error) {
+	id, wait, started := [2]string{claim.Handler, claim.Key}, new(LockWait), time.Now()
+	_, isRepeat := s.doubts.LoadAndDelete(id)
+	wait.wasInDoubt.Store(isRepeat)
+	claim = WithLockWait(claim, wait)
+
+	isNew, err = s.Process(ctx, claim, work)
+	deadline, hasDeadline := ctx.Deadline()
+	if !isRepeat && wait.wasInDoubt.Load() && (!hasDeadline || time.Until(deadline) > 2*time.Since(started)) {
+		isNew, err = s.Process(ctx, claim, work)
+	}
+	if wait.wasInDoubt.Load() {
+		s.doubts.Store(id, wait)
+		time.AfterFunc(doubtTime, func() { s.doubts.CompareAndDelete(id, wait) })
+	}
+	return isNew, err
 }
 
 // admitName returns ErrUnavailable during a rename from or to name, when some of its keys may be under the other name.
