@@ -227,3 +227,21 @@ func TestSkippedMessagesAreCountedAndShowWhoSkippedThemAndWhen(t *testing.T) {
 	page := v.get(linkTo(t, aboveTheList, "2 skipped messages"), wantPage{text: "<h1>2 skipped messages"})
 	assert.Regexp(t, "2020-02-03 04:05</time>.*bob.*test orders", page)
 }
+
+func TestErasureRemovesTheEntityFromTheEntriesOfItsOutputs(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		r.refuse("sold", "down", 2, 3)
+		for _, entity := range []string{"order-2", "order-3"} {
+			for _, action := range []string{"retry", "skip"} {
+				r.held("outputs", action, "--entity", entity, "--note", "why", "--as", "ann", "--yes", "--json").wantSuccess()
+			}
+		}
+		r.hold("order-2", 1, deduplicator.Permanent)
+		r.act(operate.Erase, 1, "order-2-1")
+		const withName = "SELECT COUNT(*) FROM actions WHERE selection LIKE "
+		r.want(0, withName+"'%order-2%'")
+		r.want(2, withName+"'%outputs for one entity\n2\tstock\tsold\t\t'")
+		r.want(2, withName+"'%\torder-3\t%'")
+	})
+}

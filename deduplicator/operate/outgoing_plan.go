@@ -42,7 +42,7 @@ const previewed = 5
 func (f outgoingFilter) plan(
 	ctx context.Context, db *sqldb.Database, action Action, picked seen, limit int,
 ) (outgoingPlan, error) {
-	p := outgoingPlan{Action: action, First: outgoingList{Filter: f}, selection: short(f.String(), 200)}
+	p := outgoingPlan{Action: action, First: outgoingList{Filter: f}, selection: f.summary()}
 	if picked != nil {
 		f.numbers = slices.Sorted(maps.Keys(picked))
 	}
