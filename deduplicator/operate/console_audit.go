@@ -69,7 +69,8 @@ func entryRows(ctx context.Context, db *sqldb.Database, entries []logEntry, find
 // fatesOf returns the named messages of an entry, and its counts if it is a skip that has let messages run. Those run
 // after the entry is stored, so only the other tables tell whether they were processed.
 func fatesOf(ctx context.Context, db *sqldb.Database, e logEntry) (named []namedMessage, counts string, _ error) {
-	processed, err := processedAmong(ctx, db, e.namedReleased())
+	released := e.namedReleased()
+	processed, err := processedAmong(ctx, db, released)
 	for _, m := range e.Named {
 		fate := ""
 		switch {
@@ -83,7 +84,11 @@ func fatesOf(ctx context.Context, db *sqldb.Database, e logEntry) (named []named
 		named = append(named, namedMessage{m, fate})
 	}
 	if e.released.Count > 0 {
-		counts = outcome{action: e.Action, changed: e.changed(), released: e.released.Count, gone: len(processed)}.counts()
+		o := outcome{action: e.Action, changed: e.changed(), released: e.released.Count}
+		if len(released) == e.released.Count { // Nothing tells whether a message that the entry does not name has run.
+			o.gone = len(processed)
+		}
+		counts = o.counts()
 	}
 	return named, counts, err
 }

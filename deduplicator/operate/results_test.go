@@ -75,6 +75,19 @@ func TestReleasedMessagesAreCountedAcrossTransactions(t *testing.T) {
 	r.mount(viewOnly).get("audit", wantPage{text: "0 skipped, 502 released to run"})
 }
 
+func TestAuditLogCountsNoProcessedMessagesUnlessItNamesAllReleasedOnes(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.holdMany(heldRows{handler: "stock", reason: "predecessor_missing", count: 120})
+	r.exec("UPDATE held_messages SET entity = id, message_key = id, position = 3")
+	r.held("skip", "--handler", "stock", "--note", "lost", "--as", "ann", "--yes", "--json").wantSuccess()
+	r.exec("INSERT INTO processed_messages (consumer_name, message_key, processed_at)" +
+		" SELECT consumer_name, message_key, held_at FROM held_messages")
+	r.exec("DELETE FROM held_messages")
+	page := r.mount(viewOnly).get("audit", wantPage{text: "0 skipped, 120 released to run"})
+	assert.Equal(t, 100, strings.Count(page, ">processed<"))
+}
+
 func TestResultOfARetryIsGreenOnlyIfAllHaveSucceeded(t *testing.T) {
 	t.Parallel()
 	const fail = " SET attempts = attempts + 1"
