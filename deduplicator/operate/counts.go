@@ -10,6 +10,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
+	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
 )
 
 // A message counts as held if it is the first of its lane, and otherwise as blocked, just as the lists select them. Its
@@ -59,6 +60,7 @@ func total(causes []Cause, handler string) (b backlog) {
 			b.Held = b.Held.plus(c.tally())
 		}
 	}
+	b.Behind.More = b.Behind.More || b.Held.More // Any of the messages that were not read may be blocked.
 	return b
 }
 
@@ -102,17 +104,44 @@ func (g heldGroup) cause(limit int) Cause {
 func groupHeld(ctx context.Context, db *sqldb.Database, columns []string, clauses string, args ...any) ([]heldGroup, error) {
 	names := strings.Join(columns, ", ")
 	entries := "SELECT id, " + names + ", " + isBlocked(db.Dialect) + " AS blocked FROM {held_messages} h" + clauses
-	return read(ctx, db, func(scan sqldb.Scan) (g heldGroup, err error) {
-		into := []any{&g.rows, &g.first, &g.oldestFirst, &g.oldestBlocked, &g.values[0], &g.values[1], &g.values[2]}
-		err = scan(into[:4+len(columns)]...)
-		return g, err
-	}, "SELECT COUNT(*), SUM(1 - blocked), COALESCE(MIN(CASE WHEN blocked = 0 THEN id END), 0),"+
+	return readGroups(ctx, db, columns, "SELECT COUNT(*), SUM(1 - blocked), COALESCE(MIN(CASE WHEN blocked = 0 THEN id END), 0),"+
 		" COALESCE(MIN(CASE WHEN blocked = 1 THEN id END), 0), "+names+
 		" FROM ("+entries+") AS e GROUP BY "+names+" ORDER BY "+names, args...)
 }
 
+// readGroups runs a query that selects the numbers of [heldGroup], followed by the grouping columns.
+func readGroups(ctx context.Context, db *sqldb.Database, columns []string, query string, args ...any) ([]heldGroup, error) {
+	return read(ctx, db, func(scan sqldb.Scan) (g heldGroup, err error) {
+		into := []any{&g.rows, &g.first, &g.oldestFirst, &g.oldestBlocked, &g.values[0], &g.values[1], &g.values[2]}
+		err = scan(into[:4+len(columns)]...)
+		return g, err
+	}, query, args...)
+}
+
+// wholeGroups groups all held messages byCause. It counts them in an index, and fetches only the first row of each lane.
+// One statement does both, so that the counts agree while messages come and go.
+func wholeGroups(ctx context.Context, db *sqldb.Database) ([]heldGroup, error) {
+	const names = "h.consumer_name, h.reason, h.cause"
+	d := db.Dialect
+	inIndex := " FROM {held_messages} h" + d.IndexHint("held_messages_cause")
+	all := "SELECT " + names + ", COUNT(*) AS n, 0 AS heads, MIN(h.id) AS oldest, 0 AS head" + inIndex + " GROUP BY " + names
+	heads := " UNION ALL SELECT " + names + ", 0, COUNT(*), MIN(h.id), MIN(h.id)"
+	ofLanes := heads + " FROM (SELECT DISTINCT consumer_name, entity FROM {held_messages} WHERE entity <> '') AS q" +
+		" LEFT JOIN {held_messages} h ON h.id = " + heldstore.FirstHeld(d, "q.consumer_name", "q.entity") + " GROUP BY " + names
+	outsideLanes := heads + " FROM {held_messages} h WHERE h.entity = '' GROUP BY " + names
+	oldestBlocked := "SELECT h.id" + inIndex + " WHERE h.consumer_name = g.consumer_name AND h.reason = g.reason" +
+		" AND h.cause = g.cause AND NOT " + heldstore.IsFirst(d) + " ORDER BY " + names + ", h.id LIMIT 1"
+	return readGroups(ctx, db, byCause, "SELECT n, heads, COALESCE(head, 0),"+
+		" CASE WHEN n = heads THEN 0 WHEN heads = 0 THEN oldest ELSE ("+oldestBlocked+") END, consumer_name, reason, cause"+
+		" FROM (SELECT "+names+", SUM(n) AS n, SUM(heads) AS heads, MIN(oldest) AS oldest, MIN(NULLIF(head, 0)) AS head"+
+		" FROM ("+all+ofLanes+outsideLanes+") AS h GROUP BY "+names+") AS g ORDER BY consumer_name, reason, cause")
+}
+
 // heldGroups groups all held messages, but reads only the first limit + 1 of each group.
 func heldGroups(ctx context.Context, db *sqldb.Database, columns []string, limit int) ([]heldGroup, error) {
+	if limit == noLimit && len(columns) == len(byCause) {
+		return wholeGroups(ctx, db)
+	}
 	var all []heldGroup
 	for from := make([]string, len(columns)); ; {
 		where, args := startingAt(db.Dialect, columns, from...)
@@ -148,7 +177,10 @@ func countHeld(ctx context.Context, db *sqldb.Database, columns []string, limit 
 		// Blocked messages may have crowded the first ones out, so count those by themselves unless they are very many.
 		among, heads, err := heldQueues.amongHeads(ctx, db)
 		if len(heads) > 0 {
-			groups, err = groupHeld(ctx, db, columns, " WHERE "+among, heads...)
+			isCrowded := slices.ContainsFunc(groups, func(g heldGroup) bool { return g.first > limit })
+			if groups, err = groupHeld(ctx, db, columns, " WHERE "+among, heads...); err == nil && isCrowded {
+				blocked, err = blockedPast(ctx, db, columns, groups, limit)
+			}
 			limit = noLimit
 		}
 		if err != nil {
@@ -162,6 +194,15 @@ func countHeld(ctx context.Context, db *sqldb.Database, columns []string, limit 
 		}
 	}
 	return append(held, blocked...), nil
+}
+
+// blockedPast counts blocked messages where the first ones of lanes, which heads counts, may have crowded them out.
+func blockedPast(ctx context.Context, db *sqldb.Database, columns []string, heads []heldGroup, limit int) ([]Cause, error) {
+	for _, g := range heads {
+		limit += g.first
+	}
+	groups, err := heldGroups(ctx, db, columns, limit)
+	return blockedIn(groups, limit), err
 }
 
 // blockedIn returns one cause for each handler that has blocked messages. The groups are sorted by handler.

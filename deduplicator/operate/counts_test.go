@@ -180,3 +180,51 @@ func TestBlockedBacklogHidesNoHeldMessageFromTheBadge(t *testing.T) {
 		r.held().wantSuccess("1,051 messages are held, 1,200 are blocked")
 	})
 }
+
+func TestManyHeldMessagesHideNoBlockedOnes(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		holdLanes := func(n int) {
+			r.holdMany(heldRows{handler: "stock", entity: "new", reason: "predecessor_missing", count: n})
+			r.exec("UPDATE held_messages SET entity = id WHERE entity = 'new'")
+		}
+		v := r.mount(viewOnly)
+		holdLanes(1100)
+		v.get("held", wantPage{text: "<h1>1,100 messages are held</h1>"})
+		r.holdMany(heldRows{handler: "stock", entity: "a", reason: "predecessor_missing", count: 31})
+		for _, page := range []string{overviewPage, "held"} {
+			v.get(page, wantPage{text: "<h1>1,101 messages are held, 30 are blocked</h1>"})
+		}
+	})
+}
+
+func TestPagesSayWhenBlockedMessagesAreNotCounted(t *testing.T) {
+	t.Parallel()
+	r := onSQLite(t)
+	r.holdMany(heldRows{handler: "stock", reason: "predecessor_missing", count: 10_100})
+	r.exec("UPDATE held_messages SET entity = id")
+	r.holdMany(heldRows{handler: "stock", entity: "a", reason: "predecessor_missing", count: 31})
+	for _, page := range []string{overviewPage, "held"} {
+		shown := r.mount(viewOnly).get(page, wantPage{text: "messages are held, more may be blocked</h1>"})
+		assert.NotContains(t, shown, "nothing is blocked")
+	}
+	r.held().wantSuccess("10,101 messages are held, 30 are blocked")
+}
+
+func TestCausesDescribeTheOldestHeldAndTheOldestBlockedMessage(t *testing.T) {
+	t.Parallel()
+	on(t, func(r *rig) {
+		r.hold("a", 3, deduplicator.Missing)
+		r.hold("a", 4, deduplicator.Missing)
+		r.hold("b", 2, deduplicator.Behind)
+		r.hold("b", 1, deduplicator.Permanent)
+		r.hold("", 0, deduplicator.Permanent)
+		r.hold("a", 5, deduplicator.Missing)
+		r.exec("UPDATE held_messages SET error = message_key, cause = ''")
+		var got []string
+		for _, c := range must(operate.Causes(r.Context(), r.store))(r) {
+			got = append(got, fmt.Sprint(c.Held, " ", c.Reason, " ", c.Error))
+		}
+		assert.Equal(r, []string{"3 behind a-4", "2 permanent b-1", "1 predecessor_missing a-3"}, got)
+	})
+}
