@@ -2,14 +2,14 @@
 
 .PHONY: test-mariadb test-race test-faults
 
-# The library's packages whose tests create databases. Without any, go test would only run the root package.
+# The library's packages whose tests create databases. The target fails if it finds none.
 DATABASE_PACKAGES = $$(go list -f '{{.ImportPath}} {{.TestImports}} {{.XTestImports}}' ./... | awk '/testutil\/testdb/ { print $$1 }')
 
 ## test-mariadb: the library's tests on MariaDB, which make test leaves out
-# With these flags, go test reuses the binaries that make test has linked.
+# With these flags, go test reuses the binaries that make test has linked. The slowest package starts first.
 test-mariadb:
 	packages=$(DATABASE_PACKAGES) && test -n "$$packages" && TEST_ONLY_SERVERS=$(MYSQL) $(SERVICES) run $(MYSQL) -- \
-		$(GOTEST) -p $(JOBS) -o .services/bin/ -ldflags='-s -w' $$packages
+		$(GOTEST) -p $$((2 * $(JOBS))) -o .services/bin/ -ldflags='-s -w' ./middleware $$packages
 
 # The packages whose goroutines run in a service. The tests of middleware cover the engine, and are the slowest.
 RACE_PACKAGES = ./middleware ./middleware/telemetry ./ordering/... $(addprefix ./deduplicator/,ledger redisstore) \
