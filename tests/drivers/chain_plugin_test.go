@@ -84,7 +84,7 @@ func TestChainedMessageTakesTwoRoundTrips(t *testing.T) {
 			// Handlers must get the store's level and the connection's lock timeout, whatever opens their transactions.
 			database, settings := testdb.Create(t, testdb.PGX), "7s, read committed"
 			if c.pooled {
-				database, settings = database.ThroughPgBouncer(t), "5s, read committed" // the store's own limit
+				database, settings = database.ThroughPgBouncer(t), "10s, read committed" // the store's own limit
 			} else {
 				database = database.With(t, "lock_timeout", "7s").With(t, "default_transaction_isolation", "serializable")
 			}

@@ -84,6 +84,12 @@ func newStatusSite(t *testing.T, brokerName string, database *testdb.Database, h
 
 func (s *statusSite) group(handler string) string { return s.topic + "-" + handler }
 
+// dropEqualVersions makes the middlewares drop an event with the stored version and record its key, instead of poisoning it.
+// That works because all events have the same payload.
+func (s *statusSite) dropEqualVersions() {
+	s.options = append(s.options, middleware.Fingerprint(func(msg *message.Message) []byte { return msg.Payload }))
+}
+
 // start runs both handlers. Only the repaired one gets the version function.
 func (s *statusSite) start(version ordering.VersionFunc) (stop func()) {
 	stopRepaired, stopOther := s.startHandler(repairedHandler, version), s.startHandler(otherHandler, versionAsSent)

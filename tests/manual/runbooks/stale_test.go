@@ -11,7 +11,6 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
-	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
@@ -93,6 +92,7 @@ func (r versionReset) follow(s *statusSite, dropped int) {
 		during = append(during, newState(fmt.Sprint("order-", i%30), 1+i/30))
 	}
 
+	s.dropEqualVersions() // The counter that passes its old version also meets it.
 	stop := s.start(versionAsSent)
 	s.send(before...)
 	// This stands for a quiet minute before the reset.
@@ -195,8 +195,7 @@ func TestBackfillWithTheStoredVersionsTakesEffectOnce(t *testing.T) {
 	testdb.On(t, testdb.Remote, func(t *testing.T, database *testdb.Database) {
 		const hasPlugin = false
 		s := newStatusSite(t, "rabbitmq", database, hasPlugin)
-		// With this option, a repeated state is dropped instead of poisoned, and so its id is recorded.
-		s.options = []middleware.DeduplicationOption{middleware.Fingerprint(func(msg *message.Message) []byte { return msg.Payload })}
+		s.dropEqualVersions()
 		s.start(versionAsSent)
 		s.send(current("live")...)
 		s.send(current("dropped backfill")...)
