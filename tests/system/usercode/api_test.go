@@ -29,6 +29,7 @@ var withoutRow = map[string]string{
 
 	`middleware\.NewFailureHandling\.subscriber`:           "it is called at the start",
 	`middleware\.PanicError\.Value`:                        "the library fills it in",
+	`middleware\.RunOnce\.work`:                            "it runs outside a Router, where its caller gets the error or the panic",
 	`ledger\.Resolve\.result`:                              "only operators call it",
 	`pgxstore\.(Exec|Query)\.args`:                         "they are encoded like those of QueryRow",
 	`write\.(Upsert\w*\.row|Transition\.\w+)`:              "they are encoded like the row of Insert",
