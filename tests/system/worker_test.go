@@ -42,7 +42,9 @@ func (p protection) options() []middleware.PluginOption {
 	entity, number := ordering.FromMetadata("entity"), ordering.VersionFromMetadata("number")
 	switch p {
 	case newestWins:
-		return []middleware.PluginOption{middleware.RejectStale(entity, number)}
+		// The traffic repeats states under new ids. Without a fingerprint, a repeat of the stored version would be held.
+		state := func(msg *message.Message) []byte { return append([]byte(msg.Metadata.Get("entity")+": "), msg.Payload...) }
+		return []middleware.PluginOption{middleware.RejectStale(entity, number), middleware.Fingerprint(state)}
 	case keptOrder:
 		return []middleware.PluginOption{middleware.KeepOrder(entity)}
 	default:
