@@ -228,7 +228,8 @@ func TestSkippedMessagesAreCountedAndShowWhoSkippedThemAndWhen(t *testing.T) {
 	assert.Regexp(t, "2020-02-03 04:05</time>.*bob.*test orders", page)
 }
 
-func TestErasureRemovesTheEntityFromTheEntriesOfItsOutputs(t *testing.T) {
+// An equal name can be another kind of entity, such as customer 42 beside order 42.
+func TestErasureLeavesTheEntriesOfOtherMessagesWithAnEqualEntity(t *testing.T) {
 	t.Parallel()
 	on(t, func(r *rig) {
 		r.refuse("sold", "down", 2, 3)
@@ -240,8 +241,8 @@ func TestErasureRemovesTheEntityFromTheEntriesOfItsOutputs(t *testing.T) {
 		r.hold("order-2", 1, deduplicator.Permanent)
 		r.act(operate.Erase, 1, "order-2-1")
 		const withName = "SELECT COUNT(*) FROM actions WHERE selection LIKE "
-		r.want(0, withName+"'%order-2%'")
-		r.want(2, withName+"'%outputs for one entity\n2\tstock\tsold\t\t'")
+		r.want(2, withName+"'%order-2%'")
+		r.want(2, withName+"'%outputs for one entity\n2\tstock\tsold\torder-2\t'")
 		r.want(2, withName+"'%\torder-3\t%'")
 	})
 }

@@ -112,11 +112,10 @@ func ErasedKey(key string) string {
 }
 
 // Forget removes the entities and keys of erased messages from all entries, because both come from the payload or the
-// metadata: see [ErasedKey]. Other messages of those entities, such as outputs, lose the entity and keep their keys.
+// metadata: see [ErasedKey].
 func (tx Tx) Forget(ctx context.Context, erased []Message) error {
-	isErased, entities := map[Message]bool{}, map[string]bool{}
+	isErased := map[Message]bool{}
 	for _, m := range erased {
-		entities[Field(m.Entity)], entities[Field(m.narrowed().Entity)] = true, true
 		bare := Message{Handler: m.Handler, Key: m.Key} // The entry of a settled call has only these names.
 		for _, trait := range slices.Concat(m.traits(), m.narrowed().traits(), bare.traits()) {
 			isErased[trait] = true
@@ -125,7 +124,6 @@ func (tx Tx) Forget(ctx context.Context, erased []Message) error {
 	mustForget := func(m Message) bool {
 		return slices.ContainsFunc(m.traits(), func(trait Message) bool { return isErased[trait] })
 	}
-	mustChange := func(m Message) bool { return m.Entity != "" && entities[Field(m.Entity)] || mustForget(m) }
 
 	var affected []string
 	query := tx.DB.Bind("SELECT id, selection FROM {actions} WHERE " + IsEntry + " AND selection LIKE ? ORDER BY id")
@@ -133,7 +131,7 @@ func (tx Tx) Forget(ctx context.Context, erased []Message) error {
 	err = sqldb.EachRow(rows, err, func() error {
 		var id, selection string
 		err := rows.Scan(&id, &selection)
-		if _, messages := Parse(selection); slices.ContainsFunc(messages, mustChange) {
+		if _, messages := Parse(selection); slices.ContainsFunc(messages, mustForget) {
 			affected = append(affected, id)
 		}
 		return err
@@ -149,11 +147,8 @@ func (tx Tx) Forget(ctx context.Context, erased []Message) error {
 		err := tx.rewrite(ctx, id, func(selection string) string {
 			summary, messages := Parse(selection)
 			for i, m := range messages {
-				if mustChange(m) {
-					messages[i].Entity = ""
-				}
 				if mustForget(m) {
-					messages[i].Key = ErasedKey(m.Key)
+					messages[i].Entity, messages[i].Key = "", ErasedKey(m.Key)
 					// The summary of a correction has the key too.
 					summary = strings.Replace(summary, ", key "+Field(m.Key)+":", ":", 1)
 				}
