@@ -34,7 +34,7 @@ expect = awk '/$(2)/ && /--- PASS/ { passed++ } !/^=== / { print; fflush() } \
 test-faults: SHELL = /bin/bash -o pipefail
 test-faults:
 	status=0; \
-	$(GOTEST) -p $(JOBS) ./tests/system/sim ./tests/model || status=1; \
+	$(SERVICES) run postgres $(MYSQL) -- $(GOTEST) -p $(JOBS) ./tests/system/sim ./tests/model || status=1; \
 	$(SERVICES) run postgres $(MYSQL) amqp kafka -- $(GOTEST) -v ./tests/system \
 		-run '^(TestAWorkerDiesAtEachMoment|TestWeakerRules)$$' | $(call expect,2,^---) || status=1; \
 	TEST_LONG=1 $(SERVICES) run postgres amqp4 kafka -- $(GOTEST) -v ./tests/system/accounting \
