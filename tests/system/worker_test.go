@@ -43,7 +43,9 @@ func (p protection) options() []middleware.PluginOption {
 	switch p {
 	case newestWins:
 		// The traffic repeats states under new ids. Without a fingerprint, a repeat of the stored version would be held.
-		state := func(msg *message.Message) []byte { return append([]byte(msg.Metadata.Get("entity")+": "), msg.Payload...) }
+		state := func(msg *message.Message) []byte {
+			return append([]byte(msg.Metadata.Get("entity")+": "), msg.Payload...)
+		}
 		return []middleware.PluginOption{middleware.RejectStale(entity, number), middleware.Fingerprint(state)}
 	case keptOrder:
 		return []middleware.PluginOption{middleware.KeepOrder(entity)}
