@@ -10,13 +10,17 @@ import (
 const makeTimeoutsDue = `UPDATE scheduled_messages SET due_at = now(), metadata =
 	convert_to(json_build_object('event_id', convert_from(metadata, 'UTF8')::json -> 'event_id')::text, 'UTF8')`
 
+// reservedTimeouts counts the timeouts that cannot leave yet, because the outbox reserves a new one for five seconds. A
+// handler that waits so long for a row is rolled back, and loses its place in the queue for that row.
+const reservedTimeouts = "SELECT COUNT(*) FROM scheduled_messages WHERE reserved_until > now()"
+
 func TestTimeoutThatIsMovedAfterItHasLeftTakesEffectAtItsNewTime(t *testing.T) {
 	t.Parallel()
-	// After a lock timeout, the amendment would lose its place in the queue for the row.
-	p := start(t, "timeouts", "PAYMENT_TIME=1h", "PGOPTIONS=-c lock_timeout=0")
+	p := start(t, "timeouts", "PAYMENT_TIME=1h")
 	pub, _ := p.rabbitMQ(amqp.NewDurableQueueConfig(p.url), "orders")
 	p.publish(pub, "orders", event("placed", "7"))
 	p.await("1", "SELECT COUNT(*) FROM scheduled_messages")
+	p.await("0", reservedTimeouts)
 
 	// The amendment and then the first timeout wait for the order's row.
 	lock := must(p.db.BeginTx(t.Context(), nil))(t)
@@ -56,6 +60,7 @@ func TestTimeouts(t *testing.T) {
 	pay("early")
 	awaitStatus("early", "paid")
 	p.await("3", "SELECT COUNT(*) FROM scheduled_messages")
+	p.await("0", reservedTimeouts)
 
 	// The payment and then the timeout wait for the order's row, so the cancellation comes too late.
 	lock := must(p.db.BeginTx(t.Context(), nil))(t)

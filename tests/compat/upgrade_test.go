@@ -17,7 +17,12 @@ import (
 )
 
 // supersededTests are the release's tests that cannot pass after the upgrade, each with the reason.
-var supersededTests = map[string]string{}
+var supersededTests = map[string]string{
+	"TestTimeouts": keepsAHandlerWaiting,
+	"TestTimeoutThatIsMovedAfterItHasLeftTakesEffectAtItsNewTime": keepsAHandlerWaiting,
+}
+
+const keepsAHandlerWaiting = "it expects a handler to keep its place in the queue for a row for over five seconds"
 
 // The examples keep their own tests, and the pages that those read.
 func TestLastReleasesExamplesPassAfterTheUpgradeSteps(t *testing.T) {
