@@ -91,7 +91,7 @@ func parsedTime(value KeyFunc, parse func(text string) (time.Time, error)) TimeF
 
 // TimeFromUUIDv7 returns a TimeFunc that reads the milliseconds in a key that is
 // a UUID of version 7 (RFC 9562), with or without hyphens. Any other key is an
-// error.
+// error, including those of watermill.NewUUID, so make the ids with uuid.NewV7.
 func TimeFromUUIDv7(key KeyFunc) TimeFunc {
 	return func(msg *message.Message) (time.Time, error) {
 		text, err := key(msg)

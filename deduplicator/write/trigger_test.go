@@ -202,7 +202,7 @@ func TestUpsertKeepsTheSessionsInsertIDInOneStatement(t *testing.T) {
 	})
 }
 
-// The statements are those of docs/operations/database-details.md#triggers-on-mysql-and-mariadb.
+// The statements are those of the comment of [ordering.RequireApplied].
 func TestDocumentedUpdateLetsRequireAppliedSeeStaleEventsDespiteATrigger(t *testing.T) {
 	onMySQL(t, withTriggers, func(f fixture) {
 		apply := func(version int) error {

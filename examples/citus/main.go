@@ -1,10 +1,25 @@
 // Citus runs on the plugin. It gives each tenant a distributed schema with a store and the handler's table, so that every
 // message commits on one worker. It publishes each deposit twice, and prints each tenant's balance and worker.
-// See docs/operations/citus.md.
+// See docs/operations/hosted.md#citus.
 //
 //	CITUS_DSN='postgres://postgres@coordinator/shop?connect_timeout=10' go run ./examples/citus eu us
 //
 // The broker is in memory. examples/tenants runs the same layout on Kafka, if each of its DSNs has a search_path.
+//
+// Tenants can also share a pool that is large enough for the sum of their stores' MaxTransactions. Then give each store
+// its schema as a prefix, such as deduplicator.Prefix("eu."), and qualify the handlers' table names. The coordinator's
+// max_connections must cover all instances' pools. While a worker is down, only the messages of its stores wait. The
+// store does not combine its statements on Citus, so a message can take more round trips, and ChainTransactions has no
+// effect.
+//
+// A schema cannot span workers, so split a large tenant from the start. You can move a schema while the service runs:
+//
+//	SELECT citus_add_node('worker3', 5432);
+//	SELECT citus_schema_move('eu', 'worker3', 5432);
+//
+// The move needs wal_level = logical on the workers, and a primary key or replica identity on each of your tables.
+// Otherwise pass shard_transfer_mode => 'block_writes', which makes the tenant's messages wait. Before a long copy in
+// that mode, stop the service or pause the handlers, so that no message times out.
 package main
 
 import (

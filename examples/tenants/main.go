@@ -1,5 +1,5 @@
 // Tenants needs the plugin. It serves several tenants from Kafka, each with its own PostgreSQL database. An outage of one
-// database stops only that tenant. See docs/operations/scaling.md.
+// database stops only that tenant. See docs/operations/hosted.md#one-store-per-database.
 //
 //	export BROKER_URL=kafka://localhost:9092
 //	export DSN_eu='postgres://db1/shop?connect_timeout=10' DSN_us='postgres://db2/shop?connect_timeout=10'

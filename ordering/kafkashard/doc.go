@@ -3,6 +3,24 @@
 // watermill-kafka, and can share topics with them. [NewWatermillPublisher] and [NewWatermillSubscriber] do the same with
 // an existing configuration of watermill-kafka. See the [guide to Kafka].
 //
+// # Added partitions
+//
+// If partitions are added to a topic, a subscriber warns, and reads them within a minute. With sarama.OffsetNewest, it
+// skips the first records of a partition that was added while no instance ran. watermill-kafka's own subscriber also
+// skips them while it runs.
+//
+// A running publisher of NewPublisher refuses to publish within seconds, and one of NewWatermillPublisher after
+// sarama's Metadata.RefreshFrequency (10 minutes). After a restart, a publisher moves entities to other partitions,
+// unless it refuses:
+//   - That of NewPublisher refuses if Shards is set.
+//   - That of broker.Open with WatermillClients refuses if Shards is set, and Config.Topics lists the topic or the same
+//     call's subscriber has subscribed to it. With only Shards, it warns.
+//
+// # Limits on logins
+//
+// After "Too many connects", a subscriber keeps trying, and a constructor retries for up to 10 s. Publish, the command
+// poisoned and broker.PoisonQueue retry each request for up to PublishTimeout. On sarama, both limits are 30 s.
+//
 // # Design of the package's own clients
 //
 // [Publisher] and [Subscriber] use franz-go. Its calls take contexts, and its rebalances move only the partitions that

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -59,9 +60,10 @@ func TestSpansOfAHeldMessageAndOfItsOutputNameTheBroker(t *testing.T) {
 	})
 }
 
-func TestServiceWithoutHandlersPassesTracesOnAsTheManualPrintsIt(t *testing.T) {
+func TestServiceWithoutHandlersPassesTracesOnAsTheExampleShows(t *testing.T) {
 	t.Parallel()
-	recipe := manual.Excerpt{Page: "operations/metrics.md", Marker: "telemetry.ReportOutbox("}.Block(t, "../..")
+	_, recipe, _ := strings.Cut(manual.Read(t, "../../middleware/telemetry/outbox_test.go"), "func ExampleReportOutbox")
+	recipe, _, _ = strings.Cut(recipe, "\n}\n")
 	require.Contains(t, recipe, "propagation.TraceContext{}.Inject(ctx, propagation.MapCarrier(metadata))")
 	require.Contains(t, recipe, "deduplicator.OutboxContext(saveTrace, nil)")
 

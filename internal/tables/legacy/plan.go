@@ -66,7 +66,7 @@ func Inspect(ctx context.Context, config Config) (*Plan, error) {
 		}
 	}
 	if len(obstacles) > 0 {
-		return nil, fmt.Errorf("%w, and nothing was changed; docs/operations/importing.md has the remedies:\n%s",
+		return nil, fmt.Errorf("%w, and nothing was changed; docs/operations/upgrading.md#importing-format-1 has the remedies:\n%s",
 			ErrUnsupported, strings.Join(obstacles, "\n"))
 	}
 	return p, nil
@@ -166,7 +166,7 @@ func (p *Plan) withTable(ctx context.Context, t table, do func(session) error) e
 }
 
 func (p *Plan) leave(t table, why string) {
-	p.config.Warn(fmt.Sprintf("table %s of format 1 (release 1) is not imported: %s; see docs/operations/importing.md",
+	p.config.Warn(fmt.Sprintf("table %s of format 1 (release 1) is not imported: %s; see docs/operations/upgrading.md#importing-format-1",
 		p.config.DB.Prefix+t.name, why))
 }
 

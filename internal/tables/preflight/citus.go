@@ -34,6 +34,16 @@ type citusLayout struct {
 }
 
 // checkCitusLayout refuses tables of the store that are split into shards, and warns if a message may need several nodes.
+//
+// These layouts are unsafe, and only the first two can be seen here:
+//   - The store is in plain tables, and handlers write distributed ones. If the coordinator fails during a commit, the
+//     effect is applied twice.
+//   - The store is in Citus's local or reference tables, and handlers write distributed ones. If a worker restarts
+//     during a commit, the effect stays invisible for up to a minute, and the entity's next event runs without seeing
+//     it.
+//   - The store is in a distributed schema, and handlers write tables on another node, with the same result.
+//   - The store is in a distributed schema, and handlers write plain tables. If the coordinator fails during a commit,
+//     the effect is lost.
 func (c *checker) checkCitusLayout(ctx context.Context) error {
 	if !sqldb.IsCitus(c.db) {
 		return nil
@@ -43,7 +53,7 @@ func (c *checker) checkCitusLayout(ctx context.Context) error {
 		return sqldb.Unusable(err)
 	}
 	const remedy = "put the store and the tables of its handlers into one schema, and run citus_schema_distribute on it " +
-		"(see docs/operations/citus.md)"
+		"(see docs/operations/hosted.md#citus)"
 	if len(layout.sharded) > 0 {
 		return fmt.Errorf("%w: Citus distributes %s by a column, and the store can neither keep order nor delete old "+
 			"rows across shards; run undistribute_table, then %s", errs.ErrSchema, tableList(layout.sharded), remedy)

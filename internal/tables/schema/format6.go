@@ -8,15 +8,27 @@ package schema
 //     below -2^32. Release 23 uses the column only within a transaction, writes it before it reads it, and leaves no such
 //     number there.
 //   - The row of entity_versions with the entity [HorizonEntity] says how far a handler's keys have been deleted: see
-//     retention/horizon.go. No event has that entity.
-//   - processed_messages.fingerprint has 32 bytes if the event's entity is known: see core/fingerprint.go. Release 23
-//     compares only the first four of a fingerprint of that length.
+//     retention/horizon.go. No event has that entity. The time is in previous, with a copy in version, in microseconds
+//     since 1970.
+//   - processed_messages.fingerprint has 32 bytes if the event's entity is known: see core/fingerprint.go. Those are 4
+//     bytes of the content's hash, 4 of the entity's, and 24 zero bytes. Release 23 compares only the first four.
 //   - A key that has a UUID in an unusual spelling gets a second row of processed_messages, under the usual spelling: see
-//     core/spelling.go. To release 23 that is the key of another message.
+//     core/spelling.go. Its fingerprint begins with "as:", and it expires like a key. To release 23 that is the key of
+//     another message.
 //   - The table actions has marks of the kinds below, which never expire. Release 23 neither lists nor deletes marks.
 //
-// Outside the database, the field subscriber_poisoned of a dead letter can have the parameter order=kept: see
-// envelope.Origin. Release 23 ignores parameters that it does not know.
+// These values are reused too:
+//
+//   - After its first line, actions.selection has up to 100 changed messages, each with its id, handler, topic, entity
+//     and key, separated by tabs.
+//   - The row of entity_sequences with the entity ordering_replaced_by_correction keeps an older copy of the command held
+//     from restoring a corrected event: see heldstore.ReplacedLane.
+//   - Until a call has an outcome, ledger.Transport can keep hashes of its requests and idempotency keys in
+//     external_effects.result.
+//
+// Outside the database, the field subscriber_poisoned of a dead letter has the parameter order=kept if its requeue needs
+// --any-order: see envelope.Origin. Release 23 ignores parameters that it does not know. On Kafka, a dead letter's
+// headers kafkashard_partition and kafkashard_offset say where the event has failed.
 
 // HorizonEntity is the entity of a handler's reserved row in entity_versions. An event's entity that begins with "sha256:"
 // is stored as its own hash, so none is stored as this.

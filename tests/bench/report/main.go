@@ -27,10 +27,9 @@ const base = "docs/reference/performance"
 
 // pages has the generated sections of each page.
 var pages = map[string]map[string]string{
-	"README.md":                  readmeSections,
-	base + ".md":                 sections,
-	"docs/operations/scaling.md": scalingSections,
-	regressionPage:               regressionSections,
+	"README.md":    readmeSections,
+	base + ".md":   sections,
+	regressionPage: regressionSections,
 }
 
 const regressionPage = "tests/bench/README.md"

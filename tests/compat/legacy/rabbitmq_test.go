@@ -15,7 +15,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
 )
 
-// It follows docs/operations/importing.md, and publishes between all steps. Only the message of the overlap arrives twice.
+// It follows docs/operations/upgrading.md#importing-format-1, and publishes between all steps. Only the message of the overlap arrives twice.
 func TestRabbitMQGroupIsReplacedWhilePublishing(t *testing.T) {
 	t.Parallel()
 	url, topic := testdb.Server(t, "TEST_AMQP_URL"), "legacy-"+watermill.NewShortUUID()

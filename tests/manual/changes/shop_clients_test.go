@@ -138,9 +138,8 @@ func (s *shop) createGroup(r route) {
 	case openRabbitMQ:
 		s.declare(r)
 	case unchangedAMQP: // It has no Config.Topics.
-		if strings.Contains(changingSection(s.T, "Changing a live service"), "`SubscribeInitialize`") {
-			s.declare(r)
-		}
+		require.Contains(s, changingSection(s.T, "Changing a live service"), "`SubscribeInitialize`")
+		s.declare(r)
 	default:
 		s.server.createGroup(r.group)
 	}

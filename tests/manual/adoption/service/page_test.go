@@ -56,7 +56,7 @@ func directDSN(t *testing.T, database *testdb.Database) string {
 	return database.DSN
 }
 
-// pgBouncerDSN follows docs/operations/database-details.md#pgbouncer.
+// pgBouncerDSN follows docs/operations/databases.md#pgbouncer.
 func pgBouncerDSN(t *testing.T, database *testdb.Database) string {
 	settings := printedSettings(t)
 	settings.Set("default_query_exec_mode", "exec")
