@@ -1,7 +1,7 @@
 // Package kafkashard runs Watermill on Kafka so that all messages of one entity go through one
 // partition, in order. [NewPublisher] and [NewSubscriber] are used like those of
 // watermill-kafka, and can share topics with them. [NewWatermillPublisher] and [NewWatermillSubscriber] do the same with
-// an existing configuration of watermill-kafka. See the [guide to Kafka].
+// an existing configuration of watermill-kafka. See the [guide to Kafka] and the [guide to Watermill's clients].
 //
 // # Added partitions
 //
@@ -43,7 +43,7 @@
 // # Design of the clients on Watermill's configs
 //
 // Watermill's client is the specification for [WatermillPublisher] and [WatermillSubscriber]. They differ from it only
-// where that is their purpose or safer, and the [guide to Watermill's clients] lists those differences. The partitioner
+// where that is their purpose or safer, and their comments list those differences. The partitioner
 // and the start offset stay as configured even at sarama's defaults, because a default cannot be told from a choice.
 // Another partitioner would move the keys of a live topic, and another start offset would replay its history.
 //

@@ -61,7 +61,7 @@ func TestSaramasCausesOfASessionsEndAreRecognized(t *testing.T) {
 	}
 }
 
-// docs/brokers/watermill.md lists the same settings.
+// The comments of WatermillSubscriber and NewWatermillPublisher list the same settings.
 func TestOnlyTheDocumentedSaramaSettingsAreChanged(t *testing.T) {
 	t.Parallel()
 	given := sarama.NewConfig()
