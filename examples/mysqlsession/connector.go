@@ -8,6 +8,15 @@ import (
 )
 
 // ResettingConnector adds a ResetSession hook to MySQL's driver, which has no option for one. Pass it to sql.OpenDB.
+//
+// The hook must not set a tenant. If its reset fails, it must return driver.ErrBadConn, because database/sql ignores any
+// other error.
+//
+// Handlers can do without the hook if their middleware defers the reset, as setMySQLTenant in
+// tests/drivers/tenants/sample_test.go does. If the transaction ends before that reset, as after a cancelled attempt, the
+// library closes the connection. Outside handlers, it does so only if you pass the pool to RunInTx. So if requests call
+// BeginTx, or pass a handle of JoinDB to RunInTx, only the hook is safe: a deadlock or a cancellation can end their
+// transaction before a deferred reset.
 type ResettingConnector struct {
 	driver.Connector // from mysql.NewConnector
 

@@ -10,6 +10,12 @@ import (
 )
 
 // NewGORM returns a repository on GORM and PostgreSQL.
+//
+// In a handler, GORM makes each write a savepoint, which costs round trips. To save them, give your handlers
+// orm.Session(&gorm.Session{SkipDefaultTransaction: true}). Leave that option off for HTTP requests, whose writes would not
+// be atomic. The handler must then return the error of every write, or wrap that write in GORM's Transaction. An ignored
+// error fails the attempt on PostgreSQL. On other databases, it can let part of the failed write commit, if that write has
+// GORM hooks, associations or batches.
 func NewGORM(db *sql.DB, config *gorm.Config) (Stocks, error) {
 	orm, err := gorm.Open(postgres.New(postgres.Config{Conn: db}), config)
 	if err != nil {

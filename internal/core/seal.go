@@ -15,6 +15,9 @@ import (
 // A seal keeps the handlers of a group from ending its transaction. The claims of all messages are written first, so
 // an early commit would lose the messages that have not run yet, and after an early rollback their writes would be
 // committed without claims. docs/reference/guarantees.md compares the seals. A seal serves one transaction.
+//
+// A seal costs each group two round trips on PostgreSQL, and behind a pooler one more for each message with lib/pq or a
+// wrapped driver. It costs four on MySQL and MariaDB, six on Group Replication, and none on SQLite.
 type seal interface {
 	// begin starts the sealed transaction.
 	begin(ctx context.Context, conn *sqldb.Conn) error

@@ -48,7 +48,7 @@ var faults = []fault{noFault, databaseOutage, apiOutage, lockedRow, restart}
 // combinations of a fault, a depth of such families, and the presence of events that always fail. A seed fixes the
 // workload, but not the jitter of the backoffs.
 //
-// It stays within the limits of docs/reference/delays.md: failed events fill no shard, and a fault that stops a parent
+// It stays within the limits of docs/reference/guarantees.md: failed events fill no shard, and a fault that stops a parent
 // also stops its children.
 func TestHealthyEventsOutlastPassingFaults(t *testing.T) {
 	t.Parallel()

@@ -67,7 +67,7 @@ func withoutOutage(err error) error { return text.Reworded(err, errs.WithoutData
 
 const hintRaisedConflict = "the schema raises this SQLSTATE itself, but 40001 and 40P01 count as conflicts, so the " +
 	"message waits for as long as the error recurs, even if the handler handles it: raise another code " +
-	"(docs/reference/joindb.md#errors)"
+	"(docs/guides/transactions.md#handlers-that-answer-errors)"
 
 const hintLocks = "messages continue once the lock is released; if it lasts, end the transaction, migration or backup " +
 	"that holds it. mysqldump and mariadb-dump lock all tables unless they get --single-transaction"

@@ -16,7 +16,7 @@ import (
 
 const library = "github.com/watermillidempotent/watermill-idempotent"
 
-// clients are the service's versions before and after. docs/reference/limits.md lists the new ones.
+// clients are the service's versions before and after. The new ones are those of go.mod.
 var clients = map[string]struct{ pinned, after string }{
 	"github.com/IBM/sarama":        {"v1.43.3", "v1.63.0"},
 	"github.com/redis/go-redis/v9": {"v9.7.3", "v9.24.1"},

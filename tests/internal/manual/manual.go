@@ -102,8 +102,12 @@ func Read(t *testing.T, path string) string {
 	return string(content)
 }
 
-// Block returns the excerpt's whole block, as the manual of the checkout at root prints it.
+// Block returns the excerpt's whole block, as the manual of the checkout at root prints it. A file of the folder examples
+// is one block.
 func (e Excerpt) Block(t *testing.T, root string) string {
+	if strings.HasPrefix(e.Page, "../examples/") {
+		return Read(t, filepath.Join(root, "docs", e.Page))
+	}
 	all := Blocks(t, filepath.Join(root, "docs", e.Page))
 	i := slices.IndexFunc(all, func(code string) bool { return strings.Contains(code, e.Marker) })
 	require.GreaterOrEqual(t, i, 0, "%s has no Go block with %q: update setups_test.go", e.Page, e.Marker)

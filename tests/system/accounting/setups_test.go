@@ -193,7 +193,7 @@ const (
 
 // watermillStack is the set-up with Watermill's Retry and PoisonQueue.
 var watermillStack = protection{rule: rejectStale, isPlain: true, isWatermills: true, excerpt: excerpt{
-	Name: "watermill-stack", Page: "reference/other-middlewares.md", Marker: "PoisonQueueWithFilter(",
+	Name: "watermill-stack", Page: recipes + "watermillretry.go", Part: `(?s)func addRetry.*`,
 	Edits: []manual.Edit{
 		manual.Replace(`(?s)func addRetry.*?error {(.*?)return nil\n}`, "$1"), // its body
 		manual.Replace(`partitioning, deduplication`, "$0, must(middleware.NewStaleRejection(store, order, version))"),
@@ -221,7 +221,7 @@ var variants = []protection{
 	printedPlugin("debezium", pluginSetupPage, "FromDebezium(", keepOrder),
 	printedPlugin("keep-order", pluginSetupPage, "middleware.KeepOrder(order)", keepOrder),
 	printedPlugin("sequence", pluginSetupPage, "middleware.Sequence(", sequence),
-	printedPlain("read-model", "guides/read-models.md", "ReadHistory(", anyOrder,
+	linkedPlain("read-model", "readmodel.go", `(?s)const name.*\n\t}\)`,
 		manual.Replace(`deposits\.balances`, "orders.stock"),
 		manual.Replace(`os.Getenv\("\w+"\)`, strconv.Quote(time.Now().UTC().Format(time.DateOnly)))),
 	printedPlugin("retry-policy", retriesPage, "middleware.Retry(", keepOrder),
@@ -262,7 +262,7 @@ var sharedVariants = []protection{
 	printedPlain("in-transaction", "guides/tenants.md", "InTransaction(", anyOrder,
 		manual.Replace(`poisonTopic`, `"orders.stock.poison"`),
 		manual.Replace(`entity :=.*`, "$0; _ = entity")), // The plugin's variant has no partitioning, which uses it.
-	printedPlain("two-stores", manyHandlersPage, "deduplicator.Isolation(", anyOrder),
+	linkedPlain("two-stores", "stores.go", `(?s)store, err1 :=.*?\n\t\)`),
 	printedPlain("telemetry", metricsPage, "telemetry.Report(", anyOrder, manual.Replace(":2112", "127.0.0.1:0")),
 	printedPlain("shared-tx", "start/adopting.md", "InTransaction(", anyOrder),
 	{rule: anyOrder, isPlain: true, hasProducer: true, excerpt: excerpt{
@@ -273,6 +273,14 @@ var sharedVariants = []protection{
 
 func printedPlain(name, page, marker string, rule rule, edits ...manual.Edit) protection {
 	return protection{excerpt: excerpt{Name: name, Page: page, Marker: marker, Edits: edits}, rule: rule, isPlain: true}
+}
+
+// recipes is the folder of the samples to which the manual only links.
+const recipes = "../examples/recipes/"
+
+// linkedPlain is a part of such a sample, which has no stale rejection.
+func linkedPlain(name, file, part string, edits ...manual.Edit) protection {
+	return protection{excerpt: excerpt{Name: name, Page: recipes + file, Part: part, Edits: edits}, rule: anyOrder, isPlain: true}
 }
 
 // onPlugin gives the arguments of the printed middlewares to the plugin instead.

@@ -82,7 +82,7 @@ type wiring struct {
 }
 
 // allowance has a cell's exceptions to the promises. Each has an entry in
-// docs/reference/limits.md#when-one-event-stops-others.
+// docs/reference/guarantees.md#when-one-event-stops-others.
 type allowance struct {
 	// badEventsWait means that they are neither done nor set aside until the repair: "The poison queue's publisher refuses".
 	badEventsWait bool
