@@ -2,7 +2,6 @@ package middleware_test
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"slices"
 	"strings"
@@ -84,6 +83,9 @@ func ifBad(handler message.NoPublishHandlerFunc) message.NoPublishHandlerFunc {
 	}
 }
 
+// errInvalidData is how PostgreSQL refuses a value.
+var errInvalidData = &pgconn.PgError{Code: "22P02"}
+
 // failsIfBad asks for the next attempt after a pause, during which only a permit or a data error frees the place.
 func failsIfBad(err error, pause time.Duration) message.NoPublishHandlerFunc {
 	return ifBad(failsWith(middleware.RetryAfter(err, pause)))
@@ -99,7 +101,7 @@ func TestFreePlaceGoesToAReturningMessageAndThenToTheShardsInTurn(t *testing.T) 
 	virtualFailures(t, "one place", func(r *failureRig) {
 		broker, attempts := aheadtest.New(2), &attemptLog{}
 		r.router.AddMiddleware(r.failureHandling(), r.concurrency(1), attempts.record,
-			before(failsIfBad(&json.SyntaxError{}, 4500*time.Millisecond)))
+			before(failsIfBad(errInvalidData, 4500*time.Millisecond)))
 		r.router.AddConsumerHandler("stock", "orders", broker, sleepsASecond)
 		r.run(r.router)
 		broker.Add(0, slices.Concat(eventsOfOrders("bad", 1), eventsOfOrders("a", 4))...)
@@ -121,8 +123,8 @@ func TestFailedMessagesStepAsideAsFarAsCompletedOnesHaveEarnedIt(t *testing.T) {
 		"two permits":    {29, places + 2, errNotYet},
 		"few are saved":  {200, 2 * places, errNotYet},
 		"a wait":         {10, places + 1, deduplicator.ErrUnavailable},
-		"a data error":   {0, 100, &json.SyntaxError{}},
-		"a handler rest": {200, places, middleware.RestHandler(&json.SyntaxError{}, time.Second)},
+		"a data error":   {0, 100, errInvalidData},
+		"a handler rest": {200, places, middleware.RestHandler(errInvalidData, time.Second)},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
 			r.start(failsIfBad(test.err, 5*time.Second), chain{r.failureHandling(), r.concurrency(places)})
@@ -195,7 +197,7 @@ func TestEarlierMiddlewareThatAdmitsOneMessageDoesNotStopConcurrency(t *testing.
 				return next(msg)
 			}
 		}
-		r.start(failsIfBad(&json.SyntaxError{}, time.Second), chain{oneAtATime, r.failureHandling(), r.concurrency(2)})
+		r.start(failsIfBad(errInvalidData, time.Second), chain{oneAtATime, r.failureHandling(), r.concurrency(2)})
 		r.sendOrders("bad", 1)
 		r.sendOrders("good", 5)
 		if r.deliveries.Load() < 2 {
@@ -310,7 +312,7 @@ func TestDeadlineBeforeFailureHandlingPoisonsNothingForLackOfPlaces(t *testing.T
 			var attempts atomic.Int64
 			failAtFirst := before(ifBad(func(*message.Message) error {
 				if int(attempts.Add(1)) <= failures {
-					return &json.SyntaxError{}
+					return errInvalidData
 				}
 				return nil
 			}))

@@ -44,7 +44,7 @@ func TestConcurrencyKeepsItsRulesUnderRandomFaults(t *testing.T) {
 // What an attempt can meet.
 var (
 	errAPI          = errors.New("the API has failed")
-	errData   error = &json.SyntaxError{}
+	errData         = json.Unmarshal(nil, new(string))
 	errRest         = middleware.RestHandler(errData, time.Second)
 	errLater        = middleware.RetryAfter(errAPI, time.Second)
 	errWait         = deduplicator.ErrUnavailable

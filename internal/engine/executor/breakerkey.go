@@ -195,7 +195,7 @@ func (k *KeyBreakers) record(now time.Time, job *Job, result Result, took time.D
 	}
 	if result.Status == Failed {
 		attempt := scheduler.FailedAttempt{
-			Failure: result.Failure.Retry, Took: took, Message: sqldb.EncodeKey(job.claim.Key),
+			Failure: result.Failure.RetryFor(job.Message.Payload), Took: took, Message: sqldb.EncodeKey(job.claim.Key),
 			Attempts: job.Attempts, IsFirst: job.Attempts == 0,
 		}
 		attempt.TimedOut = attempt.TimedOut || isTimeout(result.Failure.Err) || isTimeout(job.ctx.Err())

@@ -160,7 +160,7 @@ func TestDeadlinePoisonsNoMessageThatHasQueuedForItsPlace(t *testing.T) {
 			switch s.calls.Load() {
 			case 1: // Message 1 fails with an error in its data, which frees its place during the backoff.
 				s.broker.Add(0, message.NewMessage("2", nil))
-				return &json.SyntaxError{}
+				return json.Unmarshal(nil, new(string))
 			case 2: // Message 2 runs during that backoff.
 				time.Sleep(7 * time.Second)
 			case 3: // The retry of message 1 meets its deadline. The fourth call is its redelivery.

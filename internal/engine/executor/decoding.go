@@ -1,0 +1,76 @@
+package executor
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"strings"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
+)
+
+// A handler decodes its message's payload, but also the responses of the APIs that it calls. An error of encoding/json is
+// bad data in the first case. In the second it is an outage, as when a gateway responds with its error page. The error
+// does not say which text it is about, so it is compared with the payload.
+
+// DecodedText is the text that an error of encoding/json is about.
+type DecodedText int
+
+const (
+	UnknownText DecodedText = iota // It could be either text, or the error is not of encoding/json.
+	Payload
+	OtherText
+)
+
+// DecodedText returns the text that the failure is about, given the payload of its message.
+func (f *Failure) DecodedText(payload []byte) DecodedText {
+	if f.Retry.Class != scheduler.Data || f.isOfExtractor {
+		return UnknownText
+	}
+	if syntax, ok := errors.AsType[*json.SyntaxError](f.Err); ok {
+		return textWithSyntaxError(syntax, payload)
+	}
+	if mismatch, ok := errors.AsType[*json.UnmarshalTypeError](f.Err); ok && json.Valid(payload) {
+		return textWithMismatch(mismatch, payload)
+	}
+	return UnknownText
+}
+
+// RetryFor returns what the scheduler needs to know about the failure of a message with the payload.
+func (f *Failure) RetryFor(payload []byte) scheduler.Failure {
+	retry := f.Retry
+	if f.DecodedText(payload) == OtherText {
+		retry.Class = scheduler.Opaque
+	}
+	return retry
+}
+
+func textWithSyntaxError(syntax *json.SyntaxError, payload []byte) DecodedText {
+	switch own := json.Unmarshal(payload, new(json.RawMessage)); {
+	case own == nil, own.Error() != syntax.Error():
+		return OtherText
+	case len(payload) == 0, beginsWith(payload, "<"):
+		return UnknownText // An empty response gives the same error as an empty payload, and an HTML page as XML.
+	default:
+		return Payload
+	}
+}
+
+// textWithMismatch looks for the member's name anywhere in the payload, because a handler may decode only a part of that,
+// such as the data in an envelope.
+func textWithMismatch(mismatch *json.UnmarshalTypeError, payload []byte) DecodedText {
+	switch member, _, _ := strings.Cut(mismatch.Field, "."); {
+	case !beginsWith(payload, "{"):
+		return Payload
+	case member == "":
+		return UnknownText
+	case bytes.Contains(payload, []byte(`"`+member)):
+		return Payload
+	default:
+		return OtherText
+	}
+}
+
+func beginsWith(payload []byte, prefix string) bool {
+	return bytes.HasPrefix(bytes.TrimSpace(payload), []byte(prefix))
+}
