@@ -14,8 +14,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 )
 
+// This test is not parallel, because the recipe logs errors to the default logger, which [service.setUp] replaces.
 func TestTopUpIsCreditedOnceForEachKeyOfAnAccount(t *testing.T) {
-	t.Parallel()
 	db := testdb.Open(t, testdb.PGX)
 	testdb.Exec(t, db, "CREATE TABLE top_ups (account text NOT NULL, cents bigint NOT NULL CONSTRAINT ceiling CHECK (cents < 1000))")
 	var isDown, failsAtCommit atomic.Bool
