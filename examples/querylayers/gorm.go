@@ -11,7 +11,7 @@ import (
 
 // NewGORM returns a repository on GORM and PostgreSQL.
 //
-// In a handler, GORM makes each write a savepoint, which costs round trips. To save them, give your handlers
+// In a handler, GORM makes each write a savepoint, which can cost round trips. To save them, give your handlers
 // orm.Session(&gorm.Session{SkipDefaultTransaction: true}). Leave that option off for HTTP requests, whose writes would not
 // be atomic. The handler must then return the error of every write, or wrap that write in GORM's Transaction. An ignored
 // error fails the attempt on PostgreSQL. On other databases, it can let part of the failed write commit, if that write has
