@@ -201,6 +201,9 @@ func (k *kafkaPoison) compactionRisks(ctx context.Context, topic string) []strin
 }
 
 // readerRisks describes how a requeued record could miss the target group, or affect other readers of the topic.
+//
+// Such a record can also reorder another group's events. Suppose that group A has failed on an entity's event 2, and
+// group B on its event 1. If A's dead letter is requeued first, B gets that copy of event 2 before its own event 1.
 func (k *kafkaPoison) readerRisks(ctx context.Context, target Target, partitions int) (risks []string) {
 	var readers []string
 	err := retryKafka(ctx, func() (err error) {
