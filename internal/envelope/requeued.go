@@ -59,6 +59,9 @@ func CallHandler(handler message.HandlerFunc, msg *message.Message) ([]*message.
 
 // DropInheritedPoison removes the [PoisonedFields] of an output that has copied them from a requeued message, whose
 // context is ctx. An output whose reason was written anew is a dead letter, even if the text is equal.
+//
+// After Watermill's Requeuer, all four fields still have their values. They are not removed in a handler of a retry
+// topic, where Watermill's PoisonQueue puts messages that have failed on another topic.
 func DropInheritedPoison(ctx context.Context, output *message.Message) {
 	reason, hasReason := output.Metadata[PoisonedReason]
 	if !hasReason {

@@ -112,6 +112,10 @@ func (c *consumer) clean(ctx context.Context) (wasIdle bool) {
 
 // watchHeartbeats leaves the shards to other instances while this one cannot reach its database. It logs why heartbeats
 // fail, at the start of each outage and then once a minute.
+//
+// Heartbeats that fail only because the instance's own handlers fill the pool, or have a transaction open on SQLite,
+// cause no handover. If the network drops all packets to the database, the handover takes about 15 s. An unanswered
+// commit can add up to the subscriber's CloseTimeout.
 func (c *consumer) watchHeartbeats() {
 	// Unless the instance stands aside, ignore a few failures, which a full pool or a long write on SQLite can cause.
 	line, patience := "Instance can't reach its database", membership.Patience

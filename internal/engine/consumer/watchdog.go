@@ -115,6 +115,11 @@ const lateHoldTimeout = 15 * time.Second
 
 // timeout returns the HandlerTimeout that the engine applies to a delivery, or 0 if there is none. A message that was
 // not prefetched is timed by its subscriber.
+//
+// Pauses between attempts and waits for a database connection do not count towards it. A message that hangs in a
+// transaction group uses up two timeouts, one in its group and one alone. If the timeout is Watermill's middleware
+// Timeout, the message also uses up its immediate attempts. A Batch handler can use up more, because its batches shrink
+// in steps.
 func (c *consumer) timeout(d *delivery) time.Duration {
 	if d.source.Origin == scheduler.Unordered {
 		return 0

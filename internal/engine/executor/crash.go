@@ -20,6 +20,8 @@ const (
 	isolateAfter = 2
 
 	// holdAfter is the number of crashes after which a message is held.
+	//
+	// A message that crashes in a router middleware needs one crash more.
 	holdAfter = 5
 
 	// maxIsolationWait bounds how long an isolated message and the others wait for each other, because any may hang.

@@ -180,6 +180,8 @@ func (j *job) postpone(ctx context.Context, outputs []header, e *notDueError) *r
 // postponeDelayed postpones the messages to which a middleware has given a delay. That includes messages that wait
 // behind another output, because the relay cannot tell an output whose delay ends within this second from one that has
 // left the schedule.
+//
+// Until the change is saved, CancelScheduled cannot find such a message, and a crash loses its delay.
 func (h *Handoff) postponeDelayed(ctx context.Context, topic string, d *delivery) {
 	for _, it := range d.items {
 		if delayed := h.outbox.notDue(topic, it.final); delayed != nil && !h.postpone(ctx, it, delayed) {
