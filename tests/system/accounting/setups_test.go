@@ -142,6 +142,11 @@ func printedPlugin(name, page, marker string, rule rule, edits ...manual.Edit) p
 	return protection{excerpt: excerpt{Name: name, Page: page, Marker: marker, Edits: edits}, rule: rule}
 }
 
+// examplePlugin is a part of a file in the folder examples.
+func examplePlugin(name, file, part string, rule rule, edits ...manual.Edit) protection {
+	return protection{excerpt: excerpt{Name: name, Page: "../examples/" + file, Part: part, Edits: edits}, rule: rule}
+}
+
 // ownHandler gives the printed handler the name that the service uses.
 var ownHandler = []manual.Edit{manual.Replace(`"(\w+-)?status"`, `"stock"`)}
 
@@ -218,16 +223,17 @@ func (p protection) observed(edits ...manual.Edit) protection {
 // variants are the protections that differ from plain or plugin in their options.
 var variants = []protection{
 	readme,
-	printedPlugin("debezium", pluginSetupPage, "FromDebezium(", keepOrder),
-	printedPlugin("keep-order", pluginSetupPage, "middleware.KeepOrder(order)", keepOrder),
-	printedPlugin("sequence", pluginSetupPage, "middleware.Sequence(", sequence),
+	examplePlugin("debezium", "recipes/keys.go", `key, row :=(.*\n){3}`, keepOrder),
+	printedPlugin("keep-order", "../middleware/doc.go", "middleware.KeepOrder(", keepOrder),
+	examplePlugin("sequence", "recipes/ordering.go", `order, number :=(.*\n){2}`, sequence),
 	linkedPlain("read-model", "readmodel.go", `(?s)const name.*\n\t}\)`,
 		manual.Replace(`deposits\.balances`, "orders.stock"),
 		manual.Replace(`os.Getenv\("\w+"\)`, strconv.Quote(time.Now().UTC().Format(time.DateOnly)))),
 	printedPlugin("retry-policy", retriesPage, "middleware.Retry(", keepOrder),
 	printedPlugin("breaker-key", retriesPage, "middleware.BreakerKey(", keepOrder),
 	printedPlugin("concurrency", throughputPage, "middleware.Concurrency(", keepOrder),
-	printedPlugin("batch", throughputPage, "middleware.Batch(", anyOrder),
+	examplePlugin("batch", "batch/main.go", `(?s)router.AddPlugin.*\n\treturn err\n}`, anyOrder,
+		manual.Replace(`(?s)if err := router.Run.*?\n}`, "")), // the end of main
 	{rule: keepOrder, excerpt: excerpt{
 		Name: "per-handler", Page: pluginSetupPage, Marker: "middleware.ExceptHandlers(",
 		Then: `router.AddConsumerHandler("metrics", job.Topic+".metrics", subscriber, handle)`,
