@@ -290,7 +290,7 @@ func TestAnotherNumberOfShardsIsRefused(t *testing.T) {
 	})
 }
 
-// B74: the number of shards changes with a new group, while publishers go on. See docs/brokers/rabbitmq.md.
+// B74: the number of shards changes with a new group, while publishers go on. See docs/operations/resharding.md.
 func TestReshardByNewGroupB74(t *testing.T) {
 	onBoth(t, func(f *fixture) {
 		config := f.config()

@@ -95,7 +95,7 @@ func linkAndQueueFaults() []sweptFault {
 	}
 }
 
-// permissionFaults withdraws each permission of a subscriber that docs/brokers/rabbitmq.md and watermill.md list.
+// permissionFaults withdraws each permission of a subscriber that docs/brokers/rabbitmq.md and WithConsistentHash list.
 func permissionFaults() (faults []sweptFault) {
 	const shard, unrouted = ".group.000", ".group.unrouted"
 	for _, resource := range []struct {
@@ -138,8 +138,8 @@ var shortCells = []string{
 }
 
 var (
-	refusedPool       = brokers.Limit{Promise: brokers.PublishingResumes, Link: "docs/brokers/rabbitmq.md#limits"}
-	unreportedRefusal = brokers.Limit{Promise: brokers.ConfirmedIsStored, Link: "docs/brokers/watermill.md#transactions"}
+	refusedPool       = brokers.Limit{Promise: brokers.PublishingResumes, Link: "amqpshard.NewWatermillPublisher"}
+	unreportedRefusal = brokers.Limit{Promise: brokers.ConfirmedIsStored, Link: "docs/brokers/watermill.md#watermill-amqp"}
 )
 
 var statedLimits = map[string]brokers.Limit{

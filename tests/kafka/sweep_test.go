@@ -148,9 +148,9 @@ var linkFaults = []struct {
 
 // statedLimits has the cells for which the manual withdraws a promise.
 var statedLimits = map[string]brokers.Limit{
-	"subscriber, OffsetFetch, some partitions, UNKNOWN_SERVER_ERROR, at the start, franz-go": {Promise: brokers.ReadingResumes, Link: "docs/brokers/kafka.md#limits"},
-	"publisher, Produce, topic, TOPIC_AUTHORIZATION_FAILED, after a timeout, franz-go":       {Promise: brokers.RefusedIsNotStored, Link: "docs/brokers/kafka.md#permissions"},
-	"publisher, Produce, topic, TOPIC_AUTHORIZATION_FAILED, after a timeout, sarama":         {Promise: brokers.RefusedIsNotStored, Link: "docs/brokers/kafka.md#permissions"},
+	"subscriber, OffsetFetch, some partitions, UNKNOWN_SERVER_ERROR, at the start, franz-go": {Promise: brokers.ReadingResumes, Link: "kafkashard.Subscriber"},
+	"publisher, Produce, topic, TOPIC_AUTHORIZATION_FAILED, after a timeout, franz-go":       {Promise: brokers.RefusedIsNotStored, Link: "kafkashard.Publisher"},
+	"publisher, Produce, topic, TOPIC_AUTHORIZATION_FAILED, after a timeout, sarama":         {Promise: brokers.RefusedIsNotStored, Link: "kafkashard.Publisher"},
 	"publisher, EndTxn, request, PRODUCER_FENCED, running, transactional":                    {Promise: brokers.PublishingResumes, Link: "docs/operations/troubleshooting.md#kafka"},
 }
 

@@ -29,7 +29,7 @@ import (
 )
 
 // Watermill's client is the specification for a constructor that takes its config. Each script runs on both clients and
-// notes what it observes. The notes must be equal, except for these, which docs/brokers/watermill.md lists too.
+// notes what it observes. The notes must be equal, except for these, which the clients' doc comments list too.
 var intendedDifferences = map[string]struct{ theirs, ours string }{
 	"added metadata": {"[]",
 		"[kafkashard_key kafkashard_offset kafkashard_partition ordering_partition_key ordering_published_at]"},

@@ -108,7 +108,7 @@ var linkFaults = []fault{
 	{name: "subscriber/slow link/one read of 40 MB", strike: backlog{size: 40 * mB, shards: 1, prefetch: 64 * mB}.read},
 	{name: "subscriber/slow link/small prefetch", strike: backlog{size: 24 * mB, shards: 8, prefetch: 256 * kB}.read},
 	{name: "subscriber/slow link/4 MB", strike: backlog{size: 4 * mB, shards: 2}.read, isShort: true},
-	// The offsets need not advance until the link is fast again: see docs/brokers/sql.md#slow-links.
+	// The offsets need not advance until the link is fast again: see sqlshard.Config.PrefetchBytes.
 	{name: "subscriber/slow link/24 MB", strike: backlog{size: 24 * mB, shards: 8, slowFor: 40 * time.Second}.read},
 	{name: "subscriber/frozen while prefetching", strike: (*cell).freezeWhilePrefetching},
 	{name: "publisher/frozen in a large request", strike: (*cell).freezeInARequest, isShort: true},

@@ -90,7 +90,7 @@ func TestRequeuedMessageIsTheOneThatFailed(t *testing.T) {
 	}
 }
 
-// stableFields returns the metadata without the differences that docs/reference/poisoned.md allows.
+// stableFields returns the metadata without the differences that broker.PoisonQueue.Requeue documents.
 func stableFields(msg, first *message.Message) message.Metadata {
 	fields := maps.Clone(msg.Metadata)
 	for _, field := range append([]string{

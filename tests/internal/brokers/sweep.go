@@ -57,7 +57,7 @@ type Cell struct {
 // Limit is an exception to a promise, which the manual states.
 type Limit struct {
 	Promise Promise
-	Link    string // the section that states it, as in "docs/brokers/kafka.md#permissions"
+	Link    string // the section or doc comment that states it, as in "docs/brokers/kafka.md#permissions"
 }
 
 // Sweep runs the cells, and judges each by the same promises. Cells mostly wait, so up to atOnce of them run at a time,

@@ -35,7 +35,7 @@ var (
 		drain, "UPDATE output_messages", "Config.Topics", "#redirecting-dead-letters", "#removing-a-handler")
 
 	MoveQueues = define("start/adopting.md", "RabbitMQ queues",
-		"#requeueing-a-dead-letter", "broker.Open", "other-producers.md#rabbitmq")
+		"#requeueing-a-dead-letter", "broker.Open", "rabbitmq.md#other-producers")
 )
 
 // These procedures bring back lost or dropped events.
