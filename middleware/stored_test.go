@@ -284,6 +284,9 @@ func TestUnchangedCopyOfASkippedMessageStaysSkippedOnceItIsReadable(t *testing.T
 	r.redeploy(stop)
 	r.handle(effect, middleware.RejectStale(byOrder, ordering.VersionFromMetadata("revision")))
 	r.publish("orders", original.Copy())
+	redelivered := original.Copy()
+	redelivered.Metadata.Set("_watermill_amqp_redelivered", "true") // as by watermill-amqp v3
+	r.publish("orders", redelivered)
 	r.want(1, "SELECT COUNT(*) FROM skipped_messages")
 	r.want(0, "SELECT COUNT(*) FROM held_messages")
 	r.want(0, "SELECT COUNT(*) FROM effects")

@@ -89,7 +89,7 @@ func publishedRoute(pub message.Publisher, topic string) (_ amqpRoute, isKnown b
 }
 
 // shardedTopology is the topology builder of amqpshard.WithConsistentHash.
-type shardedTopology interface{ UnshardedQueue(topic string) string }
+type shardedTopology interface{ BoundAs(topic string) string }
 
 // boundRoute returns the route from which sub's queue gets the messages of topic. The route is unknown if the user has
 // a topology builder of their own.
@@ -100,6 +100,10 @@ func boundRoute(sub message.Subscriber, topic string) (_ amqpRoute, isKnown bool
 		}
 		config := amqpConfigOf(layer)
 		builder := nestedField(config, "TopologyBuilder")
+		isConverted := builder.IsValid() && builder.Type().String() == "amqpv3.topology"
+		if isConverted {
+			builder = nestedField(builder, "original", "TopologyBuilder")
+		}
 		if !isAMQPConfig(config) || !builder.IsValid() {
 			continue
 		}
@@ -107,11 +111,14 @@ func boundRoute(sub message.Subscriber, topic string) (_ amqpRoute, isKnown bool
 		route.queue = generate(nestedField(config, "Queue", "GenerateName"), topic)
 		boundAs, field := route.queue, config.FieldByName("TopologyBuilder")
 		sharded, hasShards := reflect.TypeAssert[shardedTopology](reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem())
+		// v2 derives the binding key from the queue's name, and v3 from the topic. The key of other versions is unknown.
+		isV3 := isConverted || strings.HasPrefix(config.Type().PkgPath(), amqpModule+"v3/")
 		if hasShards {
-			route.queue, boundAs = "", sharded.UnshardedQueue(topic)
+			route.queue, boundAs = "", sharded.BoundAs(topic)
+		} else if isV3 {
+			boundAs = topic
 		}
-		// v2 derives the binding key from the queue's name. Other versions may derive it from the topic.
-		if strings.HasPrefix(config.Type().PkgPath(), amqpModule+"v2/") {
+		if isV3 || strings.HasPrefix(config.Type().PkgPath(), amqpModule+"v2/") {
 			route.key = generate(nestedField(config, "QueueBind", "GenerateRoutingKey"), boundAs)
 			route.exchangeType = nestedField(config, "Exchange", "Type").String()
 		}

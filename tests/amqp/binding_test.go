@@ -65,6 +65,7 @@ func TestBindingFunctionOfWatermillAMQPv3IsReported(t *testing.T) {
 			}
 			require.Len(t, log.Errors(), 1)
 			require.ErrorContains(t, log.Errors()[0].Err, "QueueBind.GenerateRoutingKey")
+			require.ErrorContains(t, log.Errors()[0].Err, "amqpv3.Convert")
 		})
 	}
 }

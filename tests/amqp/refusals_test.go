@@ -103,7 +103,7 @@ func TestNoRequeueOnNackIsAcceptedWithADeadLetterExchangeOrOurSubscriber(t *test
 
 func TestOutboxRefusesWatermillsPublisherWithoutConfirms(t *testing.T) {
 	onService(t, func(s *service) {
-		config := stock.NewDurableQueueConfig(s.url)
+		config := stock.NewDurablePubSubConfig(s.url, nil)
 		run := func(publisher message.Publisher) error {
 			router := message.NewDefaultRouter(s.log)
 			router.AddPlugin(deduplicator.NewOutbox(s.store, ordering.NewPublisher(publisher, byEntity)).Plugin)

@@ -38,7 +38,7 @@ func TestMain(m *testing.M) {
 	_ = flag.Set("test.parallel", "8")                                                              // The command line still overrides this.
 	multiplier := "github.com/ThreeDotsLabs/watermill/internal/subscriber.(*multiplier).Subscribe." // of Watermill's suite
 	leaks.Main(m, goleak.IgnoreAnyFunction(multiplier+"func2"), goleak.IgnoreAnyFunction(multiplier+"func3"),
-		leaks.OfWatermillAMQP, leaks.OfRefusedRouter)
+		leaks.OfWatermillAMQP, leaks.OfWatermillAMQPv3, leaks.OfRefusedRouter)
 }
 
 var versions = []services.Name{services.AMQP, services.AMQP4}

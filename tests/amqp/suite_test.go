@@ -64,15 +64,24 @@ func TestPubSub(t *testing.T) {
 func TestPubSubOnWatermillsConfigs(t *testing.T) {
 	t.Parallel()
 	const shards = 2
-	for server, configure := range map[services.Name]func(url, group string) stock.Config{
-		services.AMQP:  plainConfig,
-		services.AMQP4: func(url, group string) stock.Config { return amqpshard.ConsistentHash(url, group, shards) },
-	} {
-		t.Run(string(server), func(t *testing.T) {
+	type setUp struct {
+		server    services.Name
+		configure func(url, group string) stock.Config
+	}
+	setUps := map[string]setUp{
+		"amqp":          {services.AMQP, plainConfig},
+		"amqp4":         {services.AMQP4, func(url, group string) stock.Config { return amqpshard.ConsistentHash(url, group, shards) }},
+		"amqp4 with v3": {services.AMQP4, func(url, group string) stock.Config { return convertedShards(url, group, shards) }},
+	}
+	if need.Long() {
+		setUps["amqp with v3"] = setUp{services.AMQP, convertedConfig}
+	}
+	for name, on := range setUps {
+		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			url := services.Value(t, server)
+			url := services.Value(t, on.server)
 			runPubSubSuite(t, func(t *testing.T, group string) (message.Publisher, message.Subscriber) {
-				config := configure(url, group)
+				config := on.configure(url, group)
 				subscriber := brokers.Open(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, nil))(t)
 				return brokers.Open(amqpshard.NewWatermillPublisher(config, byPayload, nil))(t),
 					dropping{subscriber, t, amqpshard.Config{URLs: []string{url}, Group: group, Shards: shards}}

@@ -41,12 +41,21 @@ type service struct {
 func onService(t *testing.T, test func(s *service)) {
 	t.Helper()
 	t.Parallel()
-	f := connect(t, services.Value(t, services.AMQP4))
-	db := testdb.Open(t, testdb.PGX)
+	test(newService(connect(t, services.Value(t, services.AMQP4))))
+}
+
+// onEitherService is onService for a quick test, which make test runs too.
+func onEitherService(t *testing.T, test func(s *service)) {
+	t.Helper()
+	onEither(t, func(f *fixture) { test(newService(f)) })
+}
+
+func newService(f *fixture) *service {
+	db := testdb.Open(f.T, testdb.PGX)
 	db.SetMaxOpenConns(12)
-	store, err := deduplicator.Open(t.Context(), db)
-	require.NoError(t, err)
-	test(&service{fixture: f, store: store, log: logs.NewRecorder()})
+	store, err := deduplicator.Open(f.Context(), db)
+	require.NoError(f, err)
+	return &service{fixture: f, store: store, log: logs.NewRecorder()}
 }
 
 func (s *service) router(options ...middleware.PluginOption) *message.Router {

@@ -24,6 +24,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
@@ -105,10 +106,15 @@ func errorsOf(recorder *logs.Recorder) string {
 func TestWatermillClientsKeepTheContract(t *testing.T) {
 	t.Parallel()
 	const shards = 2
-	for name, configure := range map[string]func(url, group string) stock.Config{
-		"ConsistentHash": func(url, group string) stock.Config { return amqpshard.ConsistentHash(url, group, shards) },
-		"one queue":      plainConfig,
-	} {
+	configs := map[string]func(url, group string) stock.Config{
+		"ConsistentHash":  func(url, group string) stock.Config { return amqpshard.ConsistentHash(url, group, shards) },
+		"one queue":       plainConfig,
+		"one queue of v3": convertedConfig,
+	}
+	if need.Long() {
+		configs["shards of v3"] = func(url, group string) stock.Config { return convertedShards(url, group, shards) }
+	}
+	for name, configure := range configs {
 		t.Run(name, func(t *testing.T) {
 			onEither(t, func(f *fixture) {
 				brokers.Contract(f.T, func(t testing.TB) message.Publisher {

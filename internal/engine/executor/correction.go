@@ -81,5 +81,5 @@ func (e *Executor) replaceOriginal(ctx context.Context, job *Job, original helds
 
 // differs reports whether a handler would see other metadata in the two messages.
 func differs(a, b *message.Message) bool {
-	return !maps.Equal(envelope.ForHandler(a).Metadata, envelope.ForHandler(b).Metadata)
+	return !maps.Equal(envelope.KeyFields(a), envelope.KeyFields(b))
 }

@@ -21,6 +21,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard/amqpv3"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/contract"
 )
@@ -46,8 +47,10 @@ func amqpV2(queueType string) contract.Opener {
 		if queueType == "quorum" {
 			config.Marshaler = amqpshard.Marshaler{}
 		}
+		publishing := config
+		publishing.Queue.Durable = false // An outbox takes this publisher only if it may drop what no queue takes.
 		return contract.PubSub{
-			Publisher:  func() (message.Publisher, error) { return amqp2.NewPublisher(config, watermill.NopLogger{}) },
+			Publisher:  func() (message.Publisher, error) { return amqp2.NewPublisher(publishing, watermill.NopLogger{}) },
 			Subscriber: func() (message.Subscriber, error) { return amqp2.NewSubscriber(config, watermill.NopLogger{}) },
 		}
 	}
@@ -61,27 +64,24 @@ func amqpV3(queueType string) contract.Opener {
 		if queueType == "quorum" {
 			config.Marshaler = amqpshard.Marshaler{}
 		}
+		publishing := config
+		publishing.Queue.Durable = false // An outbox takes this publisher only if it may drop what no queue takes.
 		return contract.PubSub{
-			Publisher:  func() (message.Publisher, error) { return amqp3.NewPublisher(config, watermill.NopLogger{}) },
+			Publisher:  func() (message.Publisher, error) { return amqp3.NewPublisher(publishing, watermill.NopLogger{}) },
 			Subscriber: func() (message.Subscriber, error) { return amqp3.NewSubscriber(config, watermill.NopLogger{}) },
 		}
 	}
 }
 
-// amqpV3Prefetching is a service on v3 that reads through amqpshard, with a v2 config and the marshaler of v3.
+// amqpV3Prefetching is a service on v3 that reads through amqpshard, and publishes as [amqpV3] does.
 func amqpV3Prefetching(t *testing.T, topics ...string) contract.PubSub {
-	url := testdb.Server(t, "TEST_AMQP4_URL")
-	arguments := queueArguments(t, url, "classic", topics)
-	arguments["x-single-active-consumer"] = true
-	publishing, subscribing := amqp3.NewDurableQueueConfig(url), amqp2.NewDurableQueueConfig(url)
-	publishing.Publish.ConfirmDelivery = true
-	subscribing.Queue.Arguments, subscribing.Marshaler = arguments, publishing.Marshaler
-	return contract.PubSub{
-		Publisher: func() (message.Publisher, error) { return amqp3.NewPublisher(publishing, watermill.NopLogger{}) },
-		Subscriber: func() (message.Subscriber, error) {
-			return amqpshard.NewWatermillSubscriber(subscribing, amqpshard.WatermillOptions{}, nil)
-		},
+	config := amqp3.NewDurableQueueConfig(testdb.Server(t, "TEST_AMQP4_URL"))
+	config.Queue.Arguments = amqp091.Table{"x-queue-type": "classic", "x-single-active-consumer": true}
+	clients := amqpV3("classic")(t, topics...)
+	clients.Subscriber = func() (message.Subscriber, error) {
+		return amqpshard.NewWatermillSubscriber(amqpv3.Convert(config), amqpshard.WatermillOptions{}, nil)
 	}
+	return clients
 }
 
 func kafkaGroup(t *testing.T, topics ...string) contract.PubSub {

@@ -21,6 +21,10 @@ const patience = 15 * time.Second
 var OfWatermillAMQP = goleak.IgnoreTopFunction(
 	"github.com/ThreeDotsLabs/watermill-amqp/v2/pkg/amqp.(*ConnectionWrapper).handleConnectionClose")
 
+// OfWatermillAMQPv3 is [OfWatermillAMQP] for the own clients of version 3.
+var OfWatermillAMQPv3 = goleak.IgnoreTopFunction(
+	"github.com/ThreeDotsLabs/watermill-amqp/v3/pkg/amqp.(*ConnectionWrapper).handleConnectionClose")
+
 // OfRefusedRouter ignores the goroutine with which a Router waits for its handlers. It never ends if Run has failed to
 // start one of them, as after a refusal. A handler that keeps running is still found, by its own goroutine.
 var OfRefusedRouter = goleak.IgnoreAnyFunction(

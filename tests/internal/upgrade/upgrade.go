@@ -50,6 +50,13 @@ var Steps = []Step{
 			$0`),
 		only: []string{"examples/recipes/rig_brokers_test.go"},
 	},
+	{
+		Name: "outputs for the queues of NewDurableQueueConfig go through amqpshard's publisher",
+		rewrite: replace(`(?s)(watermill-idempotent/middleware"\n)(.*)amqp\.NewPublisher\(config, logger\)`,
+			`$1"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"`+"\n"+
+				`${2}amqpshard.NewWatermillPublisher(config, deduplicator.FromUUID(), logger)`),
+		only: []string{"examples/outputs/main.go", "examples/timeouts/main.go"},
+	},
 }
 
 func replace(pattern, replacement string) func(string) string {
