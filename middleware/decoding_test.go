@@ -104,7 +104,7 @@ func TestUndecodableEventGetsAllItsAttemptsOutsideABurst(t *testing.T) {
 var gatewayOutages = map[string]struct{ payload, response string }{
 	"an error page":                      {goodPayment, errorPage},
 	"an empty response":                  {goodPayment, ""},
-	"an error in JSON":                   {goodPayment, `{"rate": "unavailable"}`},
+	"a status line":                      {goodPayment, "502 Bad Gateway"},
 	"an error page, and a plain payload": {"order-7", errorPage},
 }
 
@@ -120,18 +120,20 @@ func TestGatewaysErrorPagePoisonsNoMoreThanAnyOutage(t *testing.T) {
 	}
 }
 
-// These outages cannot be told from bad data, so their messages need no retry slot. But each gets all its attempts.
-func TestOutageThatLooksLikeBadDataIsNoBurst(t *testing.T) {
+// These failures could be an outage or bad data. Their messages need no retry slot, but each gets all its attempts.
+func TestFailuresThatMayBeAnOutageAreNoBurst(t *testing.T) {
 	t.Parallel()
 	for name, outage := range map[string]struct {
 		payload string
 		err     error
 	}{
-		"a new column is NOT NULL":     {goodPayment, &pgconn.PgError{Code: "23502"}},
-		"an error page, and XML":       {"<payment/>", decodePayment([]byte(errorPage))},
-		"no response, and no payload":  {"", decodePayment(nil)},
-		"an error in JSON, and binary": {"\x08\x0c", decodePayment([]byte(`{"rate": "unavailable"}`))},
-		"a response of another kind":   {goodPayment, decodePayment([]byte("[]"))},
+		"a new column is NOT NULL":       {goodPayment, &pgconn.PgError{Code: "23502"}},
+		"an error page, and XML":         {"<payment/>", decodePayment([]byte(errorPage))},
+		"no response, and no payload":    {"", decodePayment(nil)},
+		"an error in JSON, and binary":   {"\x08\x0c", decodePayment([]byte(`{"rate": "unavailable"}`))},
+		"an error in JSON":               {goodPayment, decodePayment([]byte(`{"rate": "unavailable"}`))},
+		"broken JSON within the payload": {`{"data": "{\"amount\": 1"}`, decodePayment([]byte(`{"amount": 1`))},
+		"a response of another kind":     {goodPayment, decodePayment([]byte("[]"))},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
 			r.start(failsWith(outage.err), chain{r.failureHandling(), r.concurrency(4)})

@@ -45,30 +45,31 @@ func (f *Failure) RetryFor(payload []byte) scheduler.Failure {
 	return retry
 }
 
+// errorPageOffset is how far the decoder gets in an error page at most, as in "502 Bad Gateway". A later error may be in
+// JSON that the payload contains, as a string or compressed.
+const errorPageOffset = 5
+
 func textWithSyntaxError(syntax *json.SyntaxError, payload []byte) DecodedText {
-	switch own := json.Unmarshal(payload, new(json.RawMessage)); {
-	case own == nil, own.Error() != syntax.Error():
+	own := json.Unmarshal(payload, new(json.RawMessage))
+	isSame := own != nil && own.Error() == syntax.Error()
+	switch {
+	case !isSame && syntax.Offset <= errorPageOffset:
 		return OtherText
-	case len(payload) == 0, beginsWith(payload, "<"):
+	case !isSame, len(payload) == 0, beginsWith(payload, "<"):
 		return UnknownText // An empty response gives the same error as an empty payload, and an HTML page as XML.
 	default:
 		return Payload
 	}
 }
 
-// textWithMismatch looks for the member's name anywhere in the payload, because a handler may decode only a part of that,
-// such as the data in an envelope.
+// textWithMismatch looks for the member's name anywhere in an object, because a handler may decode only a part of its
+// payload, such as the data in an envelope.
 func textWithMismatch(mismatch *json.UnmarshalTypeError, payload []byte) DecodedText {
-	switch member, _, _ := strings.Cut(mismatch.Field, "."); {
-	case !beginsWith(payload, "{"):
+	member, _, _ := strings.Cut(mismatch.Field, ".")
+	if !beginsWith(payload, "{") || member != "" && bytes.Contains(payload, []byte(`"`+member)) {
 		return Payload
-	case member == "":
-		return UnknownText
-	case bytes.Contains(payload, []byte(`"`+member)):
-		return Payload
-	default:
-		return OtherText
 	}
+	return UnknownText
 }
 
 func beginsWith(payload []byte, prefix string) bool {
