@@ -125,7 +125,7 @@ func withoutSpacing(code string) string {
 	return strings.Join(lines, "\n")
 }
 
-// checkTested accepts a file whose package has tests, and a program that the tests in the folder examples start by name.
+// checkTested accepts a file whose package has tests, and a program that the tests of its parent folder start by name.
 func checkTested(t *testing.T, source string) error {
 	t.Helper()
 	testsIn := func(folder string) []string {
@@ -137,8 +137,8 @@ func checkTested(t *testing.T, source string) error {
 	if len(testsIn(folder)) > 0 {
 		return nil
 	}
-	for _, file := range testsIn("examples") {
-		if path.Dir(folder) == "examples" && strings.Contains(read(t, file), `"`+path.Base(folder)+`"`) {
+	for _, file := range testsIn(path.Dir(folder)) {
+		if strings.Contains(read(t, file), `"`+path.Base(folder)+`"`) {
 			return nil
 		}
 	}

@@ -160,7 +160,7 @@ func (d drill) start(t *testing.T) *site {
 	s, dsn := d.newSite(t)
 	switch d.driver {
 	case readmeProgram:
-		s.runReadme(readmePage, dsn)
+		s.runReadme(dsn)
 	case adoptingProgram:
 		s.runAdopting(dsn)
 	default:
@@ -257,7 +257,7 @@ func TestReadmeOutwaitsALongRowLock(t *testing.T) {
 	onlyLong(t)
 	database := testdb.Create(t, testdb.PGX)
 	s := newShop(t, database.Open(t), testdb.PGX, services.AMQP4)
-	s.runReadme(readmePage, database.DSN+"&"+readmeSettings(t))
+	s.runReadme(database.DSN + "&" + readmeSettings(t))
 	s.sendNextVersion()
 	s.awaitAllOnceAndInOrder(patience)
 
@@ -275,7 +275,7 @@ func TestReadmeRunsBehindPgBouncer(t *testing.T) {
 	server := services.NewInstance(t, services.Postgres)
 	s := newShop(t, standby.Open(t, "pgx", server.Value()), testdb.PGX, services.Kafka)
 	pooled := stores.ForPooler("pgx", services.NewInstance(t, services.PgBouncer, server).Value()) + "&" + readmeSettings(t)
-	s.runReadme(readmePage, pooled)
+	s.runReadme(pooled)
 	s.sendNextVersion()
 	s.awaitAllOnceAndInOrder(patience)
 	require.Equal(t, []string{"0"}, column(t, standby.Open(t, "pgx", pooled), "SHOW lock_timeout"),

@@ -40,8 +40,10 @@ const (
 	shopConnections = 20 // as in the README
 
 	failoverPage = "../../../docs/operations/failover.md"
-	adoptingPage = "../../../docs/start/adopting.md"
 	readmePage   = "../../../README.md"
+
+	readmeSource   = "../../../examples/readme/main.go"
+	adoptingSource = "../../manual/adoption/service/main.go"
 )
 
 var orderID = ordering.FromMetadata("order_id")
@@ -203,13 +205,13 @@ func (s *shop) awaitOutputs() {
 	}
 }
 
-// runReadme runs the program of a README.
-func (s *shop) runReadme(page, dsn string) {
+// runReadme runs the README's program.
+func (s *shop) runReadme(dsn string) {
 	s.publisher, _ = s.connect("")
-	s.runProgram(page, dsn)
+	s.runProgram(readmeSource, dsn)
 }
 
-// runAdopting runs the program of Adopting. A rule turns each of its reservations into an update of the order.
+// runAdopting runs Adopting's service with the middlewares. A rule turns each reservation into an update of the order.
 func (s *shop) runAdopting(dsn string) {
 	testdb.Exec(s.t, s.db, `CREATE TABLE audit (payload text); CREATE TABLE reservations (payload text);
 		CREATE RULE updates_order AS ON INSERT TO reservations
@@ -219,23 +221,24 @@ func (s *shop) runAdopting(dsn string) {
 	publisher := must(amqp.NewPublisher(config, watermill.NopLogger{}))(s.t)
 	s.t.Cleanup(func() {
 		channel := must(publisher.Connection().Channel())(s.t)
-		for _, queue := range []string{s.topic + "_reserve", s.topic + "_audit", s.poisonTopic()} {
+		for _, queue := range []string{s.topic + "_reserve", s.topic + "_audit", s.poisonTopic() + "_reserve"} {
 			must(channel.QueueDelete(queue, false, false, false))(s.t)
 		}
 		require.NoError(s.t, errors.Join(channel.ExchangeDelete(s.topic+".reserved", false, false), publisher.Close()))
 	})
 	s.publisher = publisher
-	s.runProgram(adoptingPage, dsn)
+	s.runProgram(adoptingSource, dsn)
 	await(s.t, "the queues of both handlers", func() bool { return strings.Count(s.logged(), "Starting handler") == 2 })
 }
 
-// runProgram builds a page's first program against today's library, and runs it until the test ends.
-func (s *shop) runProgram(page, dsn string) {
+// runProgram builds a program of one file, and runs it until the test ends.
+func (s *shop) runProgram(path, dsn string) {
 	ownNames := strings.NewReplacer(`"orders`, `"`+s.topic, `"stock"`, strconv.Quote(s.topic))
-	source := ownNames.Replace(manual.Program(s.t, page))
+	source := ownNames.Replace(manual.Read(s.t, path))
 	service := exec.CommandContext(s.t.Context(),
 		manual.Build(s.t, baseline.CurrentRoot(s.t), nil, map[string]string{"main.go": source}))
-	service.Env, service.Stderr = []string{"POSTGRES_DSN=" + dsn, "BROKER_URL=" + s.brokerURL}, s.log
+	service.Env = []string{"POSTGRES_DSN=" + dsn, "BROKER_URL=" + s.brokerURL, "METRICS_ADDRESS=127.0.0.1:0"}
+	service.Stderr = s.log
 	require.NoError(s.t, service.Start())
 	s.t.Cleanup(func() { _ = service.Wait() }) // The end of the test kills it.
 }

@@ -1,4 +1,4 @@
-// Package adoption_test follows the recipes of docs/start/adopting.md and adopting.md.
+// Package adoption_test follows the recipes of docs/start/adopting.md.
 package adoption_test
 
 import (

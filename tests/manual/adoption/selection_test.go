@@ -3,7 +3,6 @@ package adoption_test
 import (
 	"errors"
 	"regexp"
-	"strings"
 	"testing"
 
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -13,12 +12,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
-	"github.com/watermillidempotent/watermill-idempotent/tests/internal/procedure"
 )
-
-func choosingHandlers(t *testing.T) string {
-	return procedure.Section(t, "guides/middlewares.md", "Choosing which handlers to protect")
-}
 
 func TestHandlerThatIsNotYetProtectedKeepsItsPoisonQueue(t *testing.T) {
 	t.Parallel()
@@ -43,10 +37,7 @@ func TestHandlerThatIsNotYetProtectedKeepsItsPoisonQueue(t *testing.T) {
 
 func TestAdvisedCheckOfTheLogFindsAMisspeltHandler(t *testing.T) {
 	t.Parallel()
-	check := "Handler is protected"
-	if strings.Contains(choosingHandlers(t), "`guards`") {
-		check += `.* guards=[^=]*deduplication`
-	}
+	const check = `Handler is protected.* guards=[^=]*deduplication`
 	for spelling, wantRuns := range map[string]int{handlerName: 1, "stok": 2} {
 		t.Run(spelling, func(t *testing.T) {
 			a, q, runs := newApp(t), make(queue), 0

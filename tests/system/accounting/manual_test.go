@@ -32,8 +32,9 @@ func buildService(t *testing.T, root string, setups []setup) (binary string) {
 func TestEveryPrintedSetUpIsRun(t *testing.T) {
 	t.Parallel()
 	const root = "../../.."
-	// This whole program has its own tables and topics, so tests/manual/adoption/service runs it.
-	run := []string{manual.Read(t, "../../manual/adoption/service/main.go")}
+	// These whole programs have their own tables and topics, so tests/manual/adoption/service runs them.
+	const adopted = "../../manual/adoption/service/"
+	run := []string{manual.Read(t, adopted+"main.go"), manual.Read(t, adopted+"withplugin/main.go")}
 	for _, setup := range allSetups() {
 		for _, excerpt := range setup.excerpts() {
 			run = append(run, excerpt.Block(t, root))

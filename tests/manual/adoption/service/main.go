@@ -1,4 +1,5 @@
-// Service protects two handlers on watermill-amqp's configs and a pgxpool.
+// Service protects two handlers with the middlewares, on watermill-amqp v2's configs and a pgxpool. Each of its two
+// tables, reservations and audit, has one text column.
 package main
 
 import (
@@ -6,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"log"
+	"net/http"
 	"os"
 	"time"
 
@@ -15,12 +17,15 @@ import (
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/message/router/plugin"
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"go.opentelemetry.io/otel/exporters/prometheus"
+	"go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/ledger"
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
-	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 )
 
@@ -32,21 +37,12 @@ func main() {
 	pool := must(pgxpool.NewWithConfig(ctx, poolConfig))
 	defer pool.Close()
 
-	// This is your existing publisher. Only ConfirmDelivery is new.
-	config := amqp.NewDurablePubSubConfig(url, nil)
-	config.Publish.ConfirmDelivery = true
-	publisher := must(amqp.NewPublisher(config, logger))
+	// This replaces amqp.NewPublisher, which can lose a dead letter.
+	publisher := must(amqpshard.NewWatermillPublisher(amqp.NewDurablePubSubConfig(url, nil), partitionKey, logger))
 
-	// The poison queue has its own config, so that it inherits no handler's queue name or routing.
-	poisonConfig := amqp.NewDurablePubSubConfig(url, amqp.GenerateQueueNameTopicName)
-	poisonConfig.Publish.ConfirmDelivery = true
-	poisonPublisher := must(amqp.NewPublisher(poisonConfig, logger))
-	poisonSubscriber := must(amqp.NewSubscriber(poisonConfig, logger)) // It only creates the queue.
-
-	router := newRouter(ctx, pool, publisher, subscribers(url, logger), poisonPublisher, poisonSubscriber)
+	router := newRouter(ctx, pool, publisher, subscribers(url, logger), serveMetrics())
 	router.AddPlugin(plugin.SignalsHandler)
-	err := errors.Join(router.Run(ctx), publisher.Close(), poisonPublisher.Close(), poisonSubscriber.Close())
-	if err != nil {
+	if err := errors.Join(router.Run(ctx), publisher.Close()); err != nil {
 		log.Fatal(err)
 	}
 }
@@ -55,36 +51,49 @@ func main() {
 func subscribers(url string, logger watermill.LoggerAdapter) func(suffix string) message.Subscriber {
 	return func(suffix string) message.Subscriber {
 		config := amqp.NewDurablePubSubConfig(url, amqp.GenerateQueueNameTopicNameWithSuffix(suffix))
+		config.Consume.Exclusive = true // Other programs can still declare the queue.
 		return must(amqpshard.NewWatermillSubscriber(config, amqpshard.WatermillOptions{}, logger))
 	}
 }
 
+// newRouter needs no NewPartitioning, because each handler runs one message at a time.
 func newRouter(
 	ctx context.Context, pool *pgxpool.Pool,
-	publisher message.Publisher, subscriber func(suffix string) message.Subscriber,
-	poisonPublisher message.Publisher, poisonSubscriber message.Subscriber,
+	publisher message.Publisher, subscriberOf func(suffix string) message.Subscriber, meters *metric.MeterProvider,
 ) *message.Router {
 	store := must(pgxstore.Open(ctx, pool)) // It creates the library's tables.
 	s := stock{db: pgxstore.JoinPool(pool)} // instead of the pool
-
-	// The outbox stores returned messages in the transaction, and publishes them after the commit.
-	outbox := deduplicator.NewOutbox(store, ordering.NewPublisher(publisher, partitionKey))
+	eventID, report := deduplicator.FromMetadata("event_id"), telemetry.Report(meters, nil)
 	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
+
+	// Only a subscriber that a handler reads counts the dead letters for the metrics.
+	subscriber := subscriberOf("reserve")
+
+	outbox := deduplicator.NewOutbox(store, publisher) // if handlers publish or return messages
 	router.AddPlugin(outbox.Plugin)
 	router.AddMiddleware(
-		must(middleware.NewFailureHandling(store, poisonPublisher, poisonSubscriber, "orders.stock.poison")),
+		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison", report)),
 		watermillmw.Timeout(30*time.Second),
 		// Your own middlewares go here.
-		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"), middleware.Outbox(outbox))),
+		must(middleware.NewDeduplication(store, eventID, middleware.Outbox(outbox), report)),
 	)
-	router.AddHandler("stock-reserve", "orders", subscriber("reserve"), "orders.reserved", publisher, s.reserve)
-	router.AddConsumerHandler("stock-audit", "orders", subscriber("audit"), s.audit)
+	router.AddHandler("stock-reserve", "orders", subscriber, "orders.reserved", publisher, s.reserve)
+	router.AddConsumerHandler("stock-audit", "orders", subscriberOf("audit"), s.audit)
 	return router
 }
 
-// partitionKey returns an output's entity. Outputs without an entity share one key.
-func partitionKey(output *message.Message) (string, error) {
-	return cmp.Or(output.Metadata.Get("order_id"), "stock"), nil
+// partitionKey returns the entity of an output or a dead letter. Those without an entity share one key.
+func partitionKey(msg *message.Message) (string, error) {
+	return cmp.Or(msg.Metadata.Get("order_id"), "stock"), nil
+}
+
+// serveMetrics returns a provider whose metrics Prometheus can read at METRICS_ADDRESS.
+func serveMetrics() *metric.MeterProvider {
+	server := &http.Server{
+		Addr: cmp.Or(os.Getenv("METRICS_ADDRESS"), "127.0.0.1:2112"), Handler: promhttp.Handler(), ReadTimeout: time.Minute,
+	}
+	go func() { log.Fatal(server.ListenAndServe()) }()
+	return metric.NewMeterProvider(metric.WithReader(must(prometheus.New())))
 }
 
 // stock's statements run in the message's transaction, because they get the message's context.

@@ -13,6 +13,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
+	"go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/middleware/handlertest"
@@ -40,7 +41,7 @@ func TestHandlersKeepTheRules(t *testing.T) {
 				test.Calls = countMessages(t, pubSub, effect.topic)
 			}
 			subscriber := func(string) message.Subscriber { return pubSub }
-			handlertest.TestRouter(t, newRouter(t.Context(), pool, pubSub, subscriber, pubSub, pubSub), test)
+			handlertest.TestRouter(t, newRouter(t.Context(), pool, pubSub, subscriber, metric.NewMeterProvider()), test)
 		})
 	}
 }

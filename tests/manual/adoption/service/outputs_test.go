@@ -10,9 +10,11 @@ import (
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
+	"go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
 )
 
@@ -44,7 +46,8 @@ func runWithOutputsTo(t *testing.T, outputs message.Publisher) (send func(orderI
 	pool := testdb.Must(pgxpool.New(t.Context(), database.DSN))(t)
 	t.Cleanup(pool.Close)
 	channel := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, nil)
-	routers.Run(t, newRouter(t.Context(), pool, outputs, func(string) message.Subscriber { return channel }, channel, channel))
+	publisher, subscriber := ordering.NewPublisher(outputs, partitionKey), func(string) message.Subscriber { return channel }
+	routers.Run(t, newRouter(t.Context(), pool, publisher, subscriber, metric.NewMeterProvider()))
 	return func(orderID, payload string) {
 		event := message.NewMessage(payload, []byte(payload))
 		event.Metadata = message.Metadata{"event_id": payload, "order_id": orderID}

@@ -15,10 +15,12 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/stretchr/testify/require"
 	"github.com/twmb/franz-go/pkg/kfake"
+	"go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
+	"github.com/watermillidempotent/watermill-idempotent/ordering/amqpshard"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/brokers"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/services"
@@ -26,9 +28,8 @@ import (
 
 // clients are those of one run of the service. Its publisher serves the poison queue too.
 type clients struct {
-	publisher        message.Publisher
-	subscriber       func(suffix string) message.Subscriber
-	poisonSubscriber message.Subscriber
+	publisher  message.Publisher
+	subscriber func(suffix string) message.Subscriber
 }
 
 func TestRestartInTheMiddleOfAFailureLosesNothing(t *testing.T) {
@@ -46,7 +47,7 @@ func TestRestartInTheMiddleOfAFailureLosesNothing(t *testing.T) {
 				item text CONSTRAINT fault CHECK (item <> '7'), attempt bigint DEFAULT nextval('attempts'))`)
 			start := func() (stop func()) {
 				c := connect()
-				return routers.Run(t, newRouter(t.Context(), pool, c.publisher, c.subscriber, c.publisher, c.poisonSubscriber))
+				return routers.Run(t, newRouter(t.Context(), pool, c.publisher, c.subscriber, metric.NewMeterProvider()))
 			}
 
 			stop := start()
@@ -74,12 +75,9 @@ func onRabbitMQ(queueType string) func(*testing.T) func() clients {
 			require.NoError(t, brokers.Open(amqp.NewSubscriber(config, logger))(t).SubscribeInitialize("orders"))
 		}
 		return func() clients {
-			config := amqp.NewDurablePubSubConfig(address, amqp.GenerateQueueNameTopicName)
-			config.Publish.ConfirmDelivery = true
-			return clients{
-				publisher: brokers.Open(amqp.NewPublisher(config, logger))(t), subscriber: subscribers(address, logger),
-				poisonSubscriber: brokers.Open(amqp.NewSubscriber(config, logger))(t),
-			}
+			config := amqp.NewDurablePubSubConfig(address, nil)
+			publisher := brokers.Open(amqpshard.NewWatermillPublisher(config, partitionKey, logger))(t)
+			return clients{publisher: publisher, subscriber: subscribers(address, logger)}
 		}
 	}
 }
@@ -124,7 +122,7 @@ func onKafka(t *testing.T) func() clients {
 		}
 		config.OverwriteSaramaConfig.Producer.RequiredAcks = sarama.WaitForAll
 		publisher := brokers.Open(kafka.NewPublisher(config, nil))(t)
-		return clients{publisher: publisher, subscriber: subscriber, poisonSubscriber: subscriber("reserve")}
+		return clients{publisher: publisher, subscriber: subscriber}
 	}
 }
 
