@@ -40,22 +40,16 @@ func serve() error {
 func newRouter(db *sql.DB, publisher message.Publisher, subscriber message.Subscriber) *message.Router {
 	router := message.NewDefaultRouter(watermill.NewSlogLogger(nil))
 
-	// Open creates the library's tables in the default schema.
-	store := must(deduplicator.Open(context.Background(), db))
-	orderID := ordering.FromMetadata("order_id")
-
-	// Keep the middlewares in this order. They log to slog.Default().
-	router.AddMiddleware(
+	store := must(deduplicator.Open(context.Background(), db)) // It creates the library's tables.
+	orderID, version := ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")
+	router.AddMiddleware( // in this order
 		must(middleware.NewFailureHandling(store, publisher, subscriber, "orders.stock.poison")),
 		watermillmw.Timeout(30*time.Second), // for each attempt
 		must(middleware.NewPartitioning(orderID, middleware.Concurrency(16))),
 		must(middleware.NewDeduplication(store, deduplicator.FromMetadata("event_id"))),
 	)
-
 	status := router.AddConsumerHandler("stock-status", "orders", subscriber, saveStatus)
-
 	// This is safe only because each event carries the order's whole state.
-	version := ordering.VersionFromMetadata("version")
 	status.AddMiddleware(must(middleware.NewStaleRejection(store, orderID, version)))
 
 	return router

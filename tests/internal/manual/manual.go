@@ -87,14 +87,6 @@ func blocksOfPackageComment(t *testing.T, path string) (code []string) {
 	return code
 }
 
-// Program returns the first Go block of a Markdown file that is a whole program.
-func Program(t *testing.T, page string) string {
-	all := Blocks(t, page)
-	i := slices.IndexFunc(all, func(code string) bool { return strings.Contains("\n"+code, "\npackage main\n") })
-	require.GreaterOrEqual(t, i, 0, "%s has no whole program", page)
-	return all[i]
-}
-
 // Read returns a file's text.
 func Read(t *testing.T, path string) string {
 	content, err := os.ReadFile(path)

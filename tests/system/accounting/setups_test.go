@@ -99,7 +99,7 @@ var (
 		Edits: []manual.Edit{manual.Replace(`\btopic\b`, "job.Topic")}, Then: "useClients(connect(job.BrokerURL, logger))",
 	}}
 	readmeClients = clients{excerpt: excerpt{
-		Name: "readme-clients", Page: "../README.md", Marker: "broker.Open(", Part: `(?s)func connect.*?\n}`,
+		Name: "readme-clients", Page: "../examples/readme/main.go", Part: `(?s)func connect.*?\n}`,
 		Edits: []manual.Edit{manual.Replace(`func connect`, "open := func"), manual.Replace(`"stock"`, "job.Topic")},
 		Then:  "useClients(open(job.Topic))",
 	}}
@@ -264,7 +264,9 @@ var variants = []protection{
 
 // sharedVariants are printed with the plain middlewares, and must work with the plugin too.
 var sharedVariants = []protection{
-	printedPlain("cloudevents", "guides/keys.md", "FromCloudEvent()", anyOrder),
+	{rule: anyOrder, isPlain: true, excerpt: excerpt{
+		Name: "cloudevents", Page: "../examples/recipes/keys.go", Part: `(?s)router.AddMiddleware\(\n.*?\n\t\)`,
+	}},
 	printedPlain("in-transaction", "guides/tenants.md", "InTransaction(", anyOrder,
 		manual.Replace(`poisonTopic`, `"orders.stock.poison"`),
 		manual.Replace(`entity :=.*`, "$0; _ = entity")), // The plugin's variant has no partitioning, which uses it.
