@@ -12,6 +12,7 @@ import (
 	"errors"
 	"log"
 	"os"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
@@ -29,7 +30,8 @@ func main() {
 	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
 	db.SetMaxOpenConns(20)
 	db.SetMaxIdleConns(20) // With the default of 2, a busy service keeps reconnecting.
-	sub := must(amqpshard.NewSubscriber(amqpshard.Config{URLs: []string{os.Getenv("AMQP_URL")}, Group: "shop"}, logger))
+	config := amqpshard.Config{URLs: []string{os.Getenv("AMQP_URL")}, Group: "shop", HandlerTimeout: 30 * time.Second}
+	sub := must(amqpshard.NewSubscriber(config, logger))
 	router := message.NewDefaultRouter(logger)
 
 	store := must(deduplicator.Open(ctx, db))

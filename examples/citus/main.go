@@ -29,9 +29,11 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/jackc/pgx/v5"
 
@@ -66,6 +68,7 @@ func run(ctx context.Context, dsn, tenant string) error {
 	logger := watermill.NopLogger{}
 	broker := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, logger)
 	router := message.NewDefaultRouter(logger)
+	router.AddMiddleware(watermillmw.Timeout(30 * time.Second))                                     // GoChannel has no HandlerTimeout.
 	router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), middleware.AnyOrder())) // Deposits add up.
 	router.AddConsumerHandler("balance", "deposits", broker, deposit)
 	stopped := make(chan error, 1)

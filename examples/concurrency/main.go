@@ -27,7 +27,8 @@ func main() {
 	db := pgxstore.OpenDB(*must(pgx.ParseConfig(os.Getenv("POSTGRES_DSN"))))
 	db.SetMaxOpenConns(40) // One for each worker, and some for background work.
 	db.SetMaxIdleConns(40) // With the default of 2, a busy service keeps reconnecting.
-	sub := must(amqpshard.NewSubscriber(amqpshard.Config{URLs: []string{os.Getenv("AMQP_URL")}, Group: "shop"}, logger))
+	config := amqpshard.Config{URLs: []string{os.Getenv("AMQP_URL")}, Group: "shop", HandlerTimeout: 30 * time.Second}
+	sub := must(amqpshard.NewSubscriber(config, logger))
 	router := message.NewDefaultRouter(logger)
 
 	// Up to 32 orders run at a time, even on one shard. The events of each order stay in order.

@@ -54,7 +54,8 @@ func (t tenant) run(ctx context.Context, meters *metric.MeterProvider, logger wa
 		return err
 	}
 
-	publisher, subscriber, err := broker.Open(t.brokerURL, broker.Config{Group: "history." + t.name}, logger)
+	brokerConfig := broker.Config{Group: "history." + t.name, HandlerTimeout: 30 * time.Second}
+	publisher, subscriber, err := broker.Open(t.brokerURL, brokerConfig, logger)
 	if err != nil {
 		return err
 	}
