@@ -61,7 +61,7 @@ func cloudEventExtractors() (deduplicator.KeyFunc, ordering.VersionFunc, dedupli
 
 // addDebezium needs the plugin. It reads the changes of a table whose primary key has the columns tenant and id.
 func addDebezium(router *message.Router, store *deduplicator.Store) {
-	// Needs the plugin, in place of the middlewares.
+	// Needs the plugin, in place of the middlewares. Give the subscriber a HandlerTimeout, such as 30 s.
 	key, row := deduplicator.FromDebezium("tenant", "id"), deduplicator.FromDebeziumRow("tenant", "id")
 	router.AddMiddleware(skipTombstones)
 	router.AddPlugin(middleware.Deduplicate(store, key, middleware.Fingerprint(nil), middleware.KeepOrder(row)))
