@@ -156,6 +156,26 @@ func TestForGroupRefusesBadArgumentsWithARemedy(t *testing.T) {
 	require.NoError(t, err, "a group without types needs no MessageType")
 }
 
+func TestForGroupStartingAtTakesOnlyAFixedTimeThatHasPassed(t *testing.T) {
+	for _, backend := range []backend{kafka{}, rabbitMQ{}} {
+		subscriber := newService(publishOnly{}, backend, Config{Group: "shop"}, nil)
+		for want, start := range map[string]time.Time{
+			"is the zero time":    {},
+			"comes from time.Now": time.Now().Add(-time.Hour),
+			"is in the future":    time.Now().Add(time.Hour).Round(0),
+			"is before 1970":      time.UnixMilli(-1),
+		} {
+			_, err := subscriber.ForGroupStartingAt("fees", start)
+			require.ErrorIs(t, err, ordering.ErrInvalidOption)
+			require.ErrorContains(t, err, want)
+		}
+		_, err := subscriber.ForGroupStartingAt("fees", time.Date(2026, time.March, 1, 12, 0, 0, 0, time.UTC))
+		require.NoError(t, err)
+		_, err = subscriber.ForGroupStartingAt("fees", time.Now().Round(0))
+		require.NoError(t, err, "a service may store the time of its first start")
+	}
+}
+
 func TestForGroupNamesItsWholeGroupAndItsService(t *testing.T) {
 	onGroupRig(t, []string{"Sold"}, func(r *groupRig) {
 		originOf := func(messages <-chan *message.Message) envelope.Origin {

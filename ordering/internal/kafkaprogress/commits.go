@@ -7,9 +7,11 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/watermillidempotent/watermill-idempotent/ordering/internal/kafkatopic"
 )
 
-// Commit is a partition's [Progress] as Kafka stores it.
+// Commit is a group's offset in a partition. Kafka stores a [Progress] in this form.
 type Commit struct {
 	Offset   int64
 	Metadata string
@@ -35,4 +37,26 @@ func Fetch(ctx context.Context, client kmsg.Requestor, group, topic string) (map
 		return commits, fmt.Errorf("group %q: %w", group, kerr.ErrorForCode(code))
 	}
 	return commits, nil
+}
+
+// Store commits offsets on the topic with that name and id. It adds them to request, which must name the group.
+func Store(
+	ctx context.Context, client kmsg.Requestor, request *kmsg.OffsetCommitRequest, topic string, id [16]byte,
+	commits map[int32]Commit,
+) error {
+	committed := kmsg.OffsetCommitRequestTopic{Topic: topic, TopicID: id}
+	for partition, commit := range commits {
+		p := kmsg.NewOffsetCommitRequestTopicPartition()
+		p.Partition, p.Offset, p.Metadata = partition, commit.Offset, &commit.Metadata
+		committed.Partitions = append(committed.Partitions, p)
+	}
+	request.Topics = []kmsg.OffsetCommitRequestTopic{committed}
+	response, err := request.RequestWith(ctx, client)
+	if err != nil || len(response.Topics) != 1 {
+		return cmp.Or(err, kafkatopic.ErrIncomplete)
+	}
+	for _, p := range response.Topics[0].Partitions {
+		err = cmp.Or(err, kerr.ErrorForCode(p.ErrorCode))
+	}
+	return err
 }
