@@ -105,7 +105,7 @@ func TestMessagesThatStayUnavailableStarveNoOther(t *testing.T) {
 	}
 }
 
-// The formulas are those of docs/reference/guarantees.md.
+// The formulas are those of "Delays behind failing messages" in the comment of package middleware.
 func TestDelayBehindFailuresIsAsDocumented(t *testing.T) {
 	t.Parallel()
 	opaque := func(n float64) float64 { return 4 + min(n, 10_000)/50 + max(0, n-10_000) }
