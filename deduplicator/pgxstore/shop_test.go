@@ -1,6 +1,7 @@
 package pgxstore_test
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"database/sql"
@@ -48,12 +49,16 @@ type setup struct {
 	size      int    // of the pool
 	pgBouncer bool
 	mode      pgx.QueryExecMode // 0 for pgx's default
+	tracer    pgx.QueryTracer
 }
 
 func (s setup) String() string {
 	name := fmt.Sprint(s.entry, " of ", s.size)
 	if s.pgBouncer {
-		name += " behind PgBouncer with " + s.mode.String()
+		name += " behind PgBouncer"
+	}
+	if s.mode != 0 {
+		name += " with " + s.mode.String()
 	}
 	return name
 }
@@ -105,7 +110,8 @@ func newBackend(t *testing.T, how setup) *backend {
 	config := must(pgxpool.ParseConfig(dsn))(t)
 	config.MaxConns = int32(how.size)
 	config.ConnConfig.DefaultQueryExecMode = cmp.Or(how.mode, pgx.QueryExecModeCacheStatement)
-	config.ConnConfig.DialFunc = b.network.dial
+	config.ConnConfig.DialFunc, config.ConnConfig.Tracer = b.network.dial, how.tracer
+	config.ConnConfig.TLSConfig, config.ConnConfig.Fallbacks = nil, nil // The network reads the requests.
 
 	repeatable := deduplicator.Isolation(sql.LevelRepeatableRead)
 	if how.entry == joinDB {
@@ -137,6 +143,9 @@ type network struct {
 	mu       sync.Mutex
 	conns    []net.Conn
 	refusals int // that are still to come
+
+	roundTrips       atomic.Int64
+	garblesSavepoint atomic.Bool // The next SAVEPOINT of a step gets a syntax error.
 }
 
 func (n *network) dial(ctx context.Context, network, address string) (net.Conn, error) {
@@ -147,10 +156,34 @@ func (n *network) dial(ctx context.Context, network, address string) (net.Conn, 
 		return nil, errors.New("the network is down")
 	}
 	conn, err := new(net.Dialer).DialContext(ctx, network, address)
-	if err == nil {
-		n.conns = append(n.conns, conn)
+	if err != nil {
+		return nil, err
 	}
-	return conn, err
+	n.conns = append(n.conns, conn)
+	return &watchedConn{Conn: conn, network: n}, nil
+}
+
+// watchedConn counts a round trip for each read that follows a write.
+type watchedConn struct {
+	net.Conn
+	network    *network
+	hasWritten atomic.Bool
+}
+
+func (c *watchedConn) Write(request []byte) (int, error) {
+	if name := []byte("joined_step"); bytes.Contains(request, name) && c.network.garblesSavepoint.Swap(false) {
+		request = bytes.Replace(request, name, []byte("joined step"), 1)
+	}
+	c.hasWritten.Store(true)
+	return c.Conn.Write(request)
+}
+
+func (c *watchedConn) Read(response []byte) (int, error) {
+	n, err := c.Conn.Read(response)
+	if c.hasWritten.Swap(false) { // Not before the read, which pgx may have begun in the background.
+		c.network.roundTrips.Add(1)
+	}
+	return n, err
 }
 
 // cut closes all connections, and refuses a number of new ones.

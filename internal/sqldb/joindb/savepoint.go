@@ -49,7 +49,7 @@ func newSavepoint(ctx context.Context, call *Call, isReadOnly bool) (*savepoint,
 	s := &savepoint{call: call, ctx: ctx, ended: make(chan struct{}), isReadOnly: isReadOnly, mark: call.newMark()}
 	s.name, s.freeName = call.nameSavepoint()
 	s.watchBypasses()
-	if err := s.exec("SAVEPOINT"); err != nil {
+	if err := s.begin(); err != nil {
 		s.end()
 		return nil, err
 	}
@@ -93,6 +93,23 @@ func (s *savepoint) run(query string, send sendFunc) error {
 	s.call.setIdleSince(time.Time{})
 	defer func() { s.call.setIdleSince(time.Now()) }()
 	return s.call.runStatement(query, send)
+}
+
+type beginKey struct{}
+
+// BeginsStep reports whether query is the SAVEPOINT of a step, whose response a driver need not wait for. If the driver
+// later finds that it has failed, the transaction must not commit.
+func BeginsStep(ctx context.Context, query string) bool {
+	statement, ok := ctx.Value(beginKey{}).(string)
+	return ok && statement == query
+}
+
+func (s *savepoint) begin() error {
+	statement := "SAVEPOINT " + s.name
+	return s.run(statement, func(tx *sql.Tx) error {
+		_, err := tx.ExecContext(context.WithValue(s.call.state.ctx, beginKey{}, statement), statement)
+		return err
+	})
 }
 
 func (s *savepoint) exec(command string) error {
