@@ -2,6 +2,7 @@ package pgxstore
 
 import (
 	"bytes"
+	"errors"
 	"net"
 
 	"github.com/jackc/pgx/v5/pgconn"
@@ -69,7 +70,7 @@ func (p *interposer) Write(request []byte) (int, error) {
 // Read passes on one message at a time, so that whatever follows a response stays with the original Frontend.
 func (p *interposer) Read(into []byte) (int, error) {
 	for p.unread.Len() == 0 {
-		message, err := p.original.Receive()
+		message, err := p.receive()
 		if err != nil {
 			return 0, err
 		}
@@ -92,4 +93,15 @@ func (p *interposer) Read(into []byte) (int, error) {
 		p.unread.Write(encoded)
 	}
 	return p.unread.Read(into)
+}
+
+// receive leaves a message undecoded if it can. pgx cannot encode all that it decodes, such as the description of a
+// statement with too many parameters.
+func (p *interposer) receive() (pgproto3.BackendMessage, error) {
+	if p.unawaited == 0 {
+		if raw, err := p.original.ReceiveRaw(); !errors.Is(err, pgproto3.ErrRawReceiveUnavailable) {
+			return raw, err
+		}
+	}
+	return p.original.Receive()
 }

@@ -221,6 +221,17 @@ func TestStepOfJoinPoolStartsAsATransactionOfThePool(t *testing.T) {
 	all.run(t, inEveryMode(joinPool))
 }
 
+// The server describes such a statement, and pgx then refuses to send its arguments.
+func TestHandlerGoesOnAfterAStepWithTooManyParameters(t *testing.T) {
+	t.Parallel()
+	names, args := make([]string, math.MaxUint16+1), make([]any, math.MaxUint16+1)
+	for i := range names {
+		names[i], args[i] = fmt.Sprint("$", i+1), ""
+	}
+	s := newBackend(t, setup{entry: joinDB, size: 1}).newShop(t)
+	asOnThePool(true, sends("SELECT ARRAY["+strings.Join(names, ",")+"]::text[]", args...))(s)
+}
+
 func TestStepWhoseSavepointFails(t *testing.T) {
 	t.Parallel()
 	// The first attempt ignores every error of its step.
