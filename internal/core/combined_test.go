@@ -67,6 +67,30 @@ func TestCombinedClaimRunsItsGuardOnlyForANewMessageWithEmptyLanes(t *testing.T)
 	})
 }
 
+// An insert that loses a race for its key has given its transaction an id, which the trigger imitates. The duplicate's
+// transaction commits, because the server seems to have a standby.
+func TestGuardLeavesNoWriteForADuplicateThatHasLostARace(t *testing.T) {
+	t.Parallel()
+	db := openPipelined(t, withSeemingStandby(t))
+	store := core.StoreOf(open(t, db))
+	exec(t, db, "CREATE TABLE guarded (note text, run serial)")
+	combined := store.NewCombinedClaim(core.ClaimParts{Guard: "INSERT INTO guarded SELECT CAST(? AS text) FROM claimed"})
+	process := func(note string) (isNew bool) {
+		return must(store.Process(t.Context(), combined.Of(claimOf("a"), heldstore.Waiter{}, []any{note}), nothing))(t)
+	}
+	const guardRuns = "SELECT last_value FROM guarded_run_seq"
+	require.True(t, process("original"))
+	require.False(t, process("duplicate"))
+	require.Equal(t, 1, count(t, db, guardRuns), "the guard has run for an ordinary duplicate")
+
+	exec(t, db, `CREATE FUNCTION take_id() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_current_xact_id(); RETURN NEW; END';
+		CREATE TRIGGER take_id BEFORE INSERT ON processed_messages FOR EACH ROW EXECUTE FUNCTION take_id()`)
+	require.False(t, process("loser"))
+	require.Equal(t, 2, count(t, db, guardRuns), "the guard has not run for the loser")
+	notes := must(sqldb.Column[string](db.QueryContext(t.Context(), "SELECT note FROM guarded")))(t)
+	require.Equal(t, []string{"original"}, notes)
+}
+
 func TestLastStatementsCommitOrFailWithTheClaim(t *testing.T) {
 	t.Parallel()
 	onBothConnectors(t, func(t *testing.T, db *sql.DB, store *core.Store) {

@@ -73,6 +73,15 @@ func (s *lockSurvey) run(db *sqldb.Database) {
 	})
 }
 
+// showsWaitOf reports whether the transaction with the tag waits for a lock. It is false for a nil survey.
+func (s *lockSurvey) showsWaitOf(tag int64) bool {
+	if s == nil {
+		return false
+	}
+	_, isBlocked := s.byTag[tag]
+	return isBlocked
+}
+
 // holderFor returns the session at the head of the queue in which pid waits. It is 0 if the lock is a prepared
 // transaction's, or has just been released.
 func (s *lockSurvey) holderFor(pid int) int {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
+	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/jackc/pgx/v5"
 	"github.com/stretchr/testify/require"
@@ -34,6 +35,8 @@ type mode struct {
 	options   []middleware.PluginOption
 	outputs   int
 	plain     bool // The plain middlewares take the plugin's place.
+	stale     bool // NewStaleRejection follows NewDeduplication.
+	between   bool // Another middleware stands between those two.
 	duplicate bool // Every message is the first one again.
 	mixed     bool // Each message follows one of the other kind, new or duplicate, which is not measured.
 
@@ -59,6 +62,10 @@ func modes() []mode {
 		{name: "a replay", options: with(keepOrder), duplicate: true, ordinary: 1, pipelined: 1},
 		{name: "a plain replay", plain: true, options: with(rejectStale), duplicate: true, ordinary: 1, pipelined: 1},
 		{name: "plain", plain: true, options: with(rejectStale), ordinary: 4, pipelined: 3},
+		{name: "stale rejection", plain: true, stale: true, ordinary: 4, pipelined: 3},
+		{name: "stale rejection after another middleware", plain: true, stale: true, between: true, ordinary: 5, pipelined: 4},
+		{name: "a duplicate of stale rejection", plain: true, stale: true, duplicate: true, mixed: true, ordinary: 4, pipelined: 3},
+		{name: "a replay of stale rejection", plain: true, stale: true, duplicate: true, ordinary: 1, pipelined: 1},
 		{name: "plain with an output", plain: true, outputs: 1, ordinary: 5, pipelined: 4},
 	}
 }
@@ -165,6 +172,12 @@ func (m mode) perMessage(t *testing.T, store *deduplicator.Store, counter *atomi
 			options = append(options, option.(middleware.DeduplicationOption)) //nolint:forcetypeassert // See modes.
 		}
 		handler.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), options...))(t))
+		if m.between {
+			handler.AddMiddleware(watermillmw.CorrelationID)
+		}
+		if m.stale {
+			handler.AddMiddleware(testdb.Must(middleware.NewStaleRejection(store, byEntity, byVersion))(t))
+		}
 	} else {
 		router.AddPlugin(middleware.Deduplicate(store, deduplicator.FromUUID(), append(m.options, middleware.AnyOrder())...))
 	}
