@@ -12,6 +12,8 @@
 // store does not combine its statements on Citus, so a message can take more round trips, and ChainTransactions has no
 // effect.
 //
+// A handler must write only in its tenant's schema. To change another tenant's data, publish to that tenant's topic.
+//
 // A schema cannot span workers, so split a large tenant from the start. You can move a schema while the service runs:
 //
 //	SELECT citus_add_node('worker3', 5432);

@@ -25,7 +25,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/middleware/telemetry"
 )
 
-// An HTTP API has no handlers, and publishes its events through the outbox.
+// An HTTP API has no handlers, and publishes its events through the outbox. It has first created and served a meter
+// provider, and passed it to otel.SetMeterProvider. Without that call, otel.GetMeterProvider discards the metrics.
 func ExampleReportOutbox() {
 	var (
 		store     *deduplicator.Store

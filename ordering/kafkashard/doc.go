@@ -5,9 +5,9 @@
 //
 // # Added partitions
 //
-// If partitions are added to a topic, a subscriber warns, and reads them within a minute. With sarama.OffsetNewest, it
-// skips the first records of a partition that was added while no instance ran. watermill-kafka's own subscriber also
-// skips them while it runs.
+// If partitions are added to a topic, a subscriber warns, and reads them within a minute. After a restart, it reads all
+// partitions, and warns if Shards is set. With sarama.OffsetNewest, it skips the first records of a partition that was
+// added while no instance ran. watermill-kafka's own subscriber also skips them while it runs.
 //
 // A running publisher of NewPublisher refuses to publish within seconds, and one of NewWatermillPublisher after
 // sarama's Metadata.RefreshFrequency (10 minutes). After a restart, a publisher moves entities to other partitions,
