@@ -179,6 +179,12 @@ func TestVersionFunctionThatNeedsTheTransactionRunsInIt(t *testing.T) {
 		"Tx": func(ctx context.Context, _ *plainRig, version *int64) error {
 			return middleware.Tx(ctx).QueryRowContext(ctx, query).Scan(version)
 		},
+		"TxFrom": func(ctx context.Context, r *plainRig, version *int64) error {
+			if tx, ok := middleware.TxFrom(ctx); ok {
+				return tx.QueryRowContext(ctx, query).Scan(version)
+			}
+			return r.db.QueryRowContext(ctx, query).Scan(version)
+		},
 		"JoinDB": func(ctx context.Context, r *plainRig, version *int64) error {
 			return middleware.JoinDB(r.db).QueryRowContext(ctx, query).Scan(version)
 		},

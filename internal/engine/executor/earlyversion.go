@@ -40,7 +40,9 @@ func (e *Executor) ClaimVersionFor(staleRejection *Executor, job *Job) {
 	if isReplay || staleRejection.readsLate.Load() || !job.IsReadable() || job.Expired() || job.LockWait.MayBeBlocked() {
 		return
 	}
-	ctx, msg := &earlyContext{Context: new(txscope.Scope).Context(job.ctx)}, envelope.ForHandler(job.msg)
+	ctx, msg := &earlyContext{}, envelope.ForHandler(job.msg)
+	ctx.Context, ctx.cancel = context.WithCancel(new(txscope.Scope).Context(job.ctx))
+	defer ctx.cancel()
 	msg.SetContext(ctx)
 	var version *Job
 	err := e.supervise(job.ctx, func() error {
@@ -63,6 +65,7 @@ func (e *Executor) ClaimVersionFor(staleRejection *Executor, job *Job) {
 // context has a transaction that nothing can join, and a scope whose AfterCommit functions never run.
 type earlyContext struct {
 	context.Context //nolint:containedctx // It is a context.
+	cancel          context.CancelFunc
 	isInsufficient  atomic.Bool
 }
 
@@ -72,6 +75,7 @@ func (c *earlyContext) Value(key any) any {
 		c.isInsufficient.Store(true)
 	}
 	if key == (sqldb.TxKey{}) {
+		c.cancel()        // Code that TxFrom has sent to its own pool must fail too.
 		return struct{}{} // With nil, JoinDB and JoinPool would send the statement to the pool.
 	}
 	return value
