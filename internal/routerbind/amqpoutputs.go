@@ -17,7 +17,8 @@ const (
 		"output's entity, or is deduplicator.FromUUID() if outputs need no order. " + mayDropUnrouted
 	lossUnroutedTx = "an AMQP transaction succeeds for an output whose queue does not exist yet, so the outbox would " +
 		"delete that output: unset Publish.Transactional. " + mayDropUnrouted
-	mayDropUnrouted = "If such outputs may be dropped, unset Queue.Durable in a copy of the config that only the publisher gets"
+	mayDropUnrouted = "If the queues always exist, or such outputs may be dropped, unset Queue.Durable in a " +
+		"copy of the config that only the publisher gets"
 )
 
 // UnroutedOutputs explains why an outbox would lose the outputs for a queue that is missing, with the remedy, if pub sends
