@@ -98,7 +98,8 @@ func compareTimesToCommit(b *testing.B, on brokerKind) {
 		trial   *trial
 		publish publishFunc
 		stream  workload.Stream
-		times   []float64
+
+		times, calls []float64 // in milliseconds: until the commit, and until publish has returned
 	}
 	start := func(config workload.Config) *trial {
 		config.PrintLatency = true
@@ -109,9 +110,16 @@ func compareTimesToCommit(b *testing.B, on brokerKind) {
 		{name: "library", trial: library, publish: libraryPublisher(b, library.topic.address, workload.AMQPGroup)},
 		{name: "bare", trial: bare, publish: barePublisher(b, bare.topic.address)},
 	}
-	turn := func(s *side) []float64 { return s.trial.latencies(s.publish, s.stream.Next(scaled(b, 100))) }
+	turn := func(s *side) []float64 {
+		return s.trial.latencies(func(msg *message.Message) error {
+			began := time.Now()
+			defer func() { s.calls = append(s.calls, time.Since(began).Seconds()*1000) }()
+			return s.publish(msg)
+		}, s.stream.Next(scaled(b, 100)))
+	}
 	for _, s := range sides {
 		turn(s) // The service starts, and reaches all shards.
+		s.calls = nil
 	}
 	for round := range roundsOr(b, sideRounds) {
 		for _, i := range turnOrder(len(sides), round) {
@@ -122,6 +130,7 @@ func compareTimesToCommit(b *testing.B, on brokerKind) {
 		side.trial.stop()
 		reportQuantile(b, "ms-p50-"+side.name, side.times, 0.5)
 		reportQuantile(b, "ms-p99-"+side.name, side.times, 0.99)
+		reportQuantile(b, "ms-p99-call-"+side.name, side.calls, 0.99)
 	}
 }
 

@@ -17,8 +17,7 @@ var (
 	readmeOnePerShard = workload.Config{Mode: workload.Readme, Pipelined: true}
 	readmeByHand      = workload.Config{Mode: workload.HandWritten, RejectStale: true}
 	readmeByWorkers   = workload.Config{Mode: workload.Workers, RejectStale: true, Concurrency: 16}
-	readmeRejectStale = workload.Config{Mode: workload.Readme, Pipelined: true, Concurrency: 16, RejectStale: true}
-	readmeInGroups    = workload.Config{Mode: workload.Plugin, Pipelined: true, Groups: 50, RejectStale: true}
+	readmeInGroups    = workload.Config{Mode: workload.Plugin, Pipelined: true, Groups: 50, Concurrency: 16, RejectStale: true}
 )
 
 // headlineColumn is where the README's set-up is compared.
@@ -35,6 +34,7 @@ type headlineColumn struct {
 var (
 	localColumn   = headlineColumn{name: "loopback", shards: defaultShards, events: 2000, eventsOnePerShard: 2000}
 	distantColumn = headlineColumn{name: "distant", distance: time.Millisecond, shards: 4, events: 1000, eventsOnePerShard: 400}
+	farColumn     = headlineColumn{name: "far", distance: 3 * time.Millisecond, shards: 4, events: 500, eventsOnePerShard: 150}
 	replayColumn  = headlineColumn{name: "replay", shards: defaultShards, isReplay: true, events: 3000, eventsOnePerShard: 3000}
 )
 
@@ -59,27 +59,25 @@ func (c headlineColumn) turns(on brokerKind, rounds int) turns {
 // that runs as many events at once, and also records keys and versions. The plugin's Groups makes the same checks, in
 // shared transactions.
 func BenchmarkHeadline(b *testing.B) {
-	columns, longTurns := []headlineColumn{localColumn, distantColumn, replayColumn}, localColumn
+	columns, longTurns := []headlineColumn{localColumn, distantColumn, farColumn, replayColumn}, localColumn
 	longTurns.events *= 4 // Publishing many more would suspend a service for longer than its heartbeats allow.
 	for _, row := range []struct {
 		name              string
 		library, baseline workload.Config
 		rounds            int
-		brokers           []brokerKind
 		columns           []headlineColumn
 	}{
-		{"concurrency", readme, readmeByWorkers, mainRounds, bothBrokers, columns},
-		{"without", readmeOnePerShard, readmeByHand, sideRounds, bothBrokers, columns},
-		{"groups", readmeInGroups, readmeByWorkers, sideRounds, bothBrokers, columns},
-		{"reject-stale", readmeRejectStale, readme, sideRounds, []brokerKind{onKafka}, columns},
-		{"long-turns", readme, readmeByWorkers, 6, bothBrokers, []headlineColumn{longTurns}},
+		{"concurrency", readme, readmeByWorkers, mainRounds, columns},
+		{"without", readmeOnePerShard, readmeByHand, sideRounds, columns},
+		{"groups", readmeInGroups, readmeByWorkers, sideRounds, columns},
+		{"long-turns", readme, readmeByWorkers, 6, []headlineColumn{longTurns}},
 	} {
 		for _, column := range row.columns {
 			entrants := []entrant{column.entrant("baseline", row.baseline), column.entrant("library", row.library)}
 			if row.name == "concurrency" && column == localColumn {
 				entrants = append(entrants, column.entrant("control", row.baseline))
 			}
-			for _, on := range row.brokers {
+			for _, on := range bothBrokers {
 				b.Run(row.name+"-"+on.name+"-"+column.name, func(b *testing.B) {
 					column.turns(on, row.rounds).compare(b, entrants...)
 				})

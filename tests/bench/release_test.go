@@ -72,8 +72,17 @@ func compareClosely(b *testing.B) {
 			localColumn.turns(on, mainRounds).compare(b, entrant{"baseline", released, events}, entrant{"current", config, events})
 		})
 	}
+	compareIn := func(column headlineColumn, name string, on brokerKind) {
+		released := readme
+		released.Baseline = true
+		b.Run(name, func(b *testing.B) {
+			column.turns(on, mainRounds).compare(b, column.entrant("baseline", released), column.entrant("current", readme))
+		})
+	}
 	for _, on := range bothBrokers {
 		consume("readme-"+on.name, on, readme, 1000)
+		compareIn(distantColumn, "readme-"+on.name+"-distant", on)
+		compareIn(farColumn, "readme-"+on.name+"-far", on)
 		for _, goroutines := range []int{1, 16} {
 			b.Run(fmt.Sprintf("publish-from-%d-%s", goroutines, on.name), func(b *testing.B) {
 				compareProducers(b, on.newTopic(b, defaultShards), workload.Config{Concurrency: goroutines})
@@ -81,12 +90,7 @@ func compareClosely(b *testing.B) {
 		}
 	}
 	b.Run("watermill-publisher", compareWatermillPublishers)
-	b.Run("replay", func(b *testing.B) {
-		released := readme
-		released.Baseline = true
-		replayColumn.turns(onKafka, mainRounds).compare(b,
-			replayColumn.entrant("baseline", released), replayColumn.entrant("current", readme))
-	})
+	compareIn(replayColumn, "replay", onKafka)
 	consume("groups", onKafka, grouped, 2000)
 	withTimeout, commented, upperCase := readme, readme, readme
 	withTimeout.LockTimeout, commented.Commented, upperCase.UpperCaseIDs = true, true, true

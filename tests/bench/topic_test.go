@@ -29,6 +29,7 @@ import (
 const (
 	shards       = 16
 	publishChunk = 10_000
+	batchBytes   = 32 << 10 // of Kafka's producer. Larger records go through a second client, which connects only for them.
 )
 
 // topic is a topic on a real broker, which is deleted after the benchmark.
@@ -69,7 +70,10 @@ func kafkaBacklog(b *testing.B, partitions, messages int) *topic {
 func newKafkaTopic(b *testing.B, partitions int) *topic {
 	brokers, name := strings.Split(services.Value(b, services.Kafka), ","), "bench-"+watermill.NewShortUUID()
 	client := testdb.Must(kgo.NewClient(kgo.SeedBrokers(brokers...), kgo.DefaultProduceTopic(name), kgo.ProducerLinger(0),
-		kgo.ProducerBatchMaxBytes(32<<10), kgo.ProducerBatchCompression(kgo.NoCompression())))(b)
+		kgo.ProducerBatchMaxBytes(batchBytes), kgo.ProducerBatchCompression(kgo.NoCompression())))(b)
+	forLarge := testdb.Must(kgo.NewClient(kgo.SeedBrokers(brokers...), kgo.DefaultProduceTopic(name), kgo.ProducerLinger(0),
+		kgo.ProducerBatchCompression(kgo.NoCompression())))(b)
+	b.Cleanup(forLarge.Close)
 	subscriber := testdb.Must(kafkashard.NewSubscriber(kafkashard.Config{Brokers: brokers, Group: name, Shards: partitions}, nil))(b)
 	require.NoError(b, errors.Join(subscriber.SubscribeInitialize(name), subscriber.Close()))
 	address := workload.Topic{Kafka: brokers, Name: name, Shards: partitions}
@@ -80,11 +84,14 @@ func newKafkaTopic(b *testing.B, partitions int) *topic {
 		testdb.Must(request.RequestWith(context.WithoutCancel(b.Context()), client))(b)
 	})
 	publish := func(messages ...*message.Message) {
-		records := make([]*kgo.Record, len(messages))
+		producer, records := client, make([]*kgo.Record, len(messages))
 		for i, msg := range messages {
 			records[i] = recordOf(msg)
+			if len(msg.Payload) > batchBytes {
+				producer = forLarge
+			}
 		}
-		require.NoError(b, client.ProduceSync(b.Context(), records...).FirstErr())
+		require.NoError(b, producer.ProduceSync(b.Context(), records...).FirstErr())
 	}
 	return &topic{address: address, publish: publish}
 }

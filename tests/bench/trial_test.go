@@ -79,7 +79,7 @@ func newTrial(b *testing.B, from *topic, config workload.Config) *trial {
 	testdb.Exec(b, db, "CREATE TABLE stock (id bigint PRIMARY KEY, sold bigint NOT NULL, version bigint NOT NULL, gaps bigint NOT NULL)"+storage)
 	testdb.Exec(b, db, "INSERT INTO stock SELECT i, 0, 0, 0 FROM "+testdb.Numbers(workload.Entities))
 	testdb.Exec(b, db, "CREATE TABLE done (id varchar(40) PRIMARY KEY)")
-	if config.GORMWrites > 1 {
+	if config.JournalRows() > 0 {
 		testdb.Exec(b, db, "CREATE TABLE journal (entity bigint NOT NULL, version bigint NOT NULL)")
 	}
 	return &trial{b: b, config: config, topic: from, db: db}
@@ -96,7 +96,7 @@ func (t *trial) stop() {
 	t.service.kill()
 	wrong := t.count("SELECT COUNT(*) FROM stock WHERE gaps <> 0 OR sold <> version")
 	require.Zero(t.b, wrong, "entities with a lost, doubled or reordered effect (%s)", versions[t.config.Baseline])
-	if inserts := t.config.GORMWrites - 1; inserts > 0 {
+	if inserts := t.config.JournalRows(); inserts > 0 {
 		require.Equal(t.b, inserts*t.count(countEffects), t.count("SELECT COUNT(*) FROM journal"), "rows in journal")
 	}
 }

@@ -5,7 +5,6 @@ package bench_test
 import (
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -113,10 +112,8 @@ func (ts turns) start(b *testing.B, entrants []entrant) []runner {
 		next := func() []*message.Message {
 			from.healthy += sales
 			events := amongOthers(stream.Next(sales), ts.others)
-			if e.config.UpperCaseIDs {
-				for _, event := range events {
-					event.UUID = strings.ToUpper(event.UUID)
-				}
+			for _, event := range events {
+				e.config.Reshape(event)
 			}
 			return events
 		}

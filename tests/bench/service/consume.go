@@ -77,7 +77,7 @@ func (discard) Close() error                              { return nil }
 // seedVersions is for a service that has run for a while, which updates versions and does not insert them.
 func (s *service) seedVersions(ctx context.Context) {
 	must(s.db.ExecContext(ctx, "INSERT INTO entity_versions (consumer_name, entity, version)"+
-		" SELECT 'stock', CONCAT(id, ''), 0 FROM stock"))
+		" SELECT 'stock', CONCAT('"+s.config.EntityPrefix()+"', id), 0 FROM stock"))
 }
 
 func (s *service) shardSubscriber() message.Subscriber {
@@ -130,7 +130,10 @@ func (s *service) applyByHand(ctx context.Context, e event) error {
 				return err
 			}
 		}
-		return s.sell(ctx, tx, e.payload)
+		if err := s.sell(ctx, tx, e.payload); err != nil || !s.config.Output {
+			return err
+		}
+		return storeOutputByHand(ctx, tx, e)
 	})
 }
 
@@ -174,7 +177,7 @@ func (s *service) newRouter() *message.Router {
 	if s.config.Replayed > 0 {
 		router.AddMiddleware(afterEach(ratePrinter(s.config.Replayed)))
 	}
-	if s.config.Turn > 0 {
+	if s.config.Turn > 0 && !s.config.Output {
 		router.AddMiddleware(afterEach(s.countDone))
 	}
 	return router

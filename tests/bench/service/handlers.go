@@ -46,7 +46,7 @@ type execer interface {
 	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
 }
 
-// sell handles one message with one statement.
+// sell handles one message with one statement, or with Config.Statements.
 func (s *service) sell(ctx context.Context, tx execer, payload []byte) error {
 	sale, err := s.decode(payload)
 	if err != nil {
@@ -65,6 +65,9 @@ func (s *service) sell(ctx context.Context, tx execer, payload []byte) error {
 		query += fmt.Sprintf(" /*traceparent='%016x'*/", rand.Uint64())
 	}
 	_, err = tx.ExecContext(ctx, query, sale.Entity, sale.Version)
+	for i := 1; i < s.config.Statements && err == nil; i++ {
+		_, err = tx.ExecContext(ctx, "INSERT INTO journal VALUES ($1, $2)", sale.Entity, sale.Version)
+	}
 	return err
 }
 

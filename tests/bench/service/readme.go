@@ -27,19 +27,22 @@ func (s *service) runReadme(ctx context.Context) {
 	publisher, subscriber := s.openBroker()
 	router, version := s.newRouter(), ordering.VersionFromMetadata("version")
 	var metrics observerOption // A nil option is ignored.
-	var rejectStale deduplicationOption
+	var outputs deduplicationOption
 	if s.config.Telemetry {
 		metrics = telemetry.Report(metric.NewMeterProvider(metric.WithReader(must(prometheus.New()))), nil)
 	}
-	if s.config.RejectStale {
-		rejectStale = middleware.RejectStale(entityOf, version)
+	if s.config.Output {
+		outbox := deduplicator.NewOutbox(s.store, counting{s})
+		router.AddPlugin(outbox.Plugin)
+		outputs = middleware.Outbox(outbox)
 	}
 	router.AddMiddleware(must(middleware.NewFailureHandling(s.store, publisher, subscriber, s.config.Topic.Poison(), metrics)))
 	router.AddMiddleware(watermillmw.Timeout(30 * time.Second))
 	if s.config.OnlySales && s.config.ForGroup == 0 {
 		router.AddMiddleware(onlyOwnEvents(map[string]string{"stock": workload.SaleType}))
 	}
-	router.AddMiddleware(s.partitioning(), must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), metrics, rejectStale)))
+	router.AddMiddleware(s.partitioning())
+	router.AddMiddleware(must(middleware.NewDeduplication(s.store, deduplicator.FromUUID(), metrics, outputs)))
 	for i := range max(1, s.config.ForGroup) {
 		name, own := workload.Numbered("stock", i), subscriber
 		if s.config.ForGroup > 0 {
@@ -49,10 +52,13 @@ func (s *service) runReadme(ctx context.Context) {
 		if handle == nil {
 			handle = s.readmeHandler()
 		}
-		handler := router.AddConsumerHandler(name, s.config.Topic.Name, own, handle)
-		if !s.config.RejectStale {
-			handler.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version)))
+		var handler *message.Handler
+		if s.config.Output {
+			handler = router.AddHandler(name, s.config.Topic.Name, own, outputTopic, counting{s}, withOutput(handle))
+		} else {
+			handler = router.AddConsumerHandler(name, s.config.Topic.Name, own, handle)
 		}
+		handler.AddMiddleware(must(middleware.NewStaleRejection(s.store, entityOf, version)))
 	}
 	check(router.Run(ctx))
 }

@@ -22,12 +22,16 @@ func (s *service) runWorkers(ctx context.Context) {
 	if s.config.GORMWrites > 0 {
 		apply = s.gormWorker()
 	}
+	done := s.countDone
+	if s.config.Output {
+		done = s.startRelayByHand(ctx)
+	}
 	handle := func(e event) {
 		check(apply(ctx, e))
 		if s.config.PrintLatency {
 			printMillisecondsSince(e.sent)
 		}
-		s.countDone()
+		done()
 	}
 	if s.config.Topic.AMQP != "" {
 		s.workOnRabbitMQ(handle)

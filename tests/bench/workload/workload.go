@@ -35,8 +35,7 @@ const (
 	FailureHandling Mode = "failure handling"  // NewFailureHandling comes first.
 	WatermillsRetry Mode = "watermill's retry" // Watermill's PoisonQueue and Retry come first.
 
-	// Readme is the README's middlewares on the clients of broker.Open. With RejectStale, that option takes the
-	// place of NewStaleRejection.
+	// Readme is the README's middlewares on the clients of broker.Open.
 	Readme Mode = "readme"
 
 	// CQRS is the handlers of Config.Layout, on the clients of broker.Open.
@@ -94,6 +93,14 @@ type Config struct {
 	LockTimeout  bool // PostgreSQL's DSN has a lock_timeout.
 	Commented    bool // Each message's statement ends with another comment, as a tracer adds it.
 	UpperCaseIDs bool // The messages' UUIDs are in upper case.
+	StringIDs    bool // The messages' ids are random texts instead of UUIDs, and their entities have an [EntityPrefix].
+
+	EventBytes int // The payloads of incoming events are padded to about this size.
+	Statements int // The handler follows its upsert with inserts, up to this many statements. It needs PostgreSQL.
+
+	// Output makes the handler of the modes Readme and Workers store a message in an outbox, whose publisher discards it.
+	// For Turn, an event is done once its output is published.
+	Output bool
 
 	// WatermillClients reads with a config of watermill-kafka or watermill-amqp, the latter from one queue. In the mode
 	// Producer, it publishes to that queue with amqpshard.NewWatermillPublisher, whose config has ConfirmDelivery.
@@ -150,6 +157,31 @@ type Config struct {
 func (c Config) Payload() []byte {
 	const field = `"quantity":1,`
 	return []byte(strings.Repeat(field, c.PayloadBytes/len(field)+1)[:c.PayloadBytes])
+}
+
+// JournalRows returns how many rows the handler inserts into the table journal for each event.
+func (c Config) JournalRows() int { return max(c.GORMWrites, c.Statements, 1) - 1 }
+
+// EntityPrefix returns what precedes the number of an entity in its id.
+func (c Config) EntityPrefix() string {
+	if c.StringIDs {
+		return "tenants/acme-europe/customers/orders/"
+	}
+	return ""
+}
+
+// Reshape gives a sale's message the ids and the size that the config asks for.
+func (c Config) Reshape(msg *message.Message) {
+	if c.UpperCaseIDs {
+		msg.UUID = strings.ToUpper(msg.UUID)
+	}
+	if c.StringIDs {
+		msg.UUID, msg.Metadata["entity"] = "evt_"+watermill.NewShortUUID(), c.EntityPrefix()+msg.Metadata["entity"]
+	}
+	if c.EventBytes > 0 {
+		const line = `{"sku":"A-1042","title":"Espresso cup","quantity":1,"cents":1250},`
+		msg.Payload = fmt.Appendf(nil, `{"lines":[%s{}],%s`, strings.Repeat(line, c.EventBytes/len(line)), msg.Payload[1:])
+	}
 }
 
 // Topic is a topic on Kafka, or on RabbitMQ if AMQP is set.
