@@ -28,7 +28,8 @@ import (
 //   - [deduplicator.ErrNoKey]: the key is empty.
 //   - [deduplicator.ErrConflict]: the key is recorded with other content.
 //   - [deduplicator.ErrUnavailable]: the database is down, or the call has waited for 5 to 10 s for a lock or for another
-//     call with its key. The effect may have been committed, so repeat the call with the same key.
+//     call with its key. In a full pool, only ctx may limit that wait. The effect may have been committed, so repeat the
+//     call with the same key.
 //   - [deduplicator.ErrInvalidOption]: another argument is missing, ctx already has a transaction, or the store needs
 //     [deduplicator.Isolation].
 //

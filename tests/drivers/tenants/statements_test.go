@@ -116,6 +116,15 @@ func TestHookFollowsTheTenantAfterTheStoreHasSetItsRole(t *testing.T) {
 	}
 }
 
+// makeStoreSetItsRole lets one of the store's statements be denied after a handler. From then on the store sets its own role.
+func (c *cell) makeStoreSetItsRole(t *testing.T) {
+	t.Helper()
+	runWaves(t, middleware.Deduplicate(c.store, app.Key, middleware.AnyOrder()), func(msg *message.Message) error {
+		_, err := c.db.query(msg.Context(), "SET LOCAL ROLE pg_monitor")
+		return cmp.Or(err, c.publish(msg.Context()))
+	}, func() bool { return true })
+}
+
 // The store also sets its own role between a group's messages, for the guards and to store outputs.
 func TestGroupKeepsTheHooksRoleAfterTheStoreHasSetItsOwn(t *testing.T) {
 	t.Parallel()
@@ -123,10 +132,7 @@ func TestGroupKeepsTheHooksRoleAfterTheStoreHasSetItsOwn(t *testing.T) {
 		t.Run(reason, func(t *testing.T) {
 			t.Parallel()
 			c := &cell{site: newSite(t, technique{byHook, "role", "PrepareConn"}, joinPool)}
-			runWaves(t, middleware.Deduplicate(c.store, app.Key, middleware.AnyOrder()), func(msg *message.Message) error {
-				_, err := c.db.query(msg.Context(), "SET LOCAL ROLE pg_monitor")
-				return cmp.Or(err, c.publish(msg.Context()))
-			}, func() bool { return true })
+			c.makeStoreSetItsRole(t)
 
 			plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
 			if reason == "guards" {
@@ -146,6 +152,30 @@ func TestGroupKeepsTheHooksRoleAfterTheStoreHasSetItsOwn(t *testing.T) {
 			assert.Empty(t, c.wrong)
 		})
 	}
+}
+
+func TestGroupGivesNoHandlerTheRoleThatTheLastOneHasSetBesideAHook(t *testing.T) {
+	t.Parallel()
+	c := &cell{site: newSite(t, technique{byHook, "role", "PrepareConn"}, joinPool)}
+	c.makeStoreSetItsRole(t)
+	var inherited atomic.Int64
+	plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10),
+		middleware.RejectStale(ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")))
+	runWaves(t, plugin, func(msg *message.Message) error {
+		ctx, tx, role := msg.Context(), middleware.Tx(msg.Context()), ""
+		if first, _ := c.firstIn.LoadOrStore(tx, msg.UUID); first != msg.UUID {
+			c.hasShared.Store(true)
+		}
+		if err := tx.QueryRowContext(ctx, "SELECT current_user").Scan(&role); err != nil {
+			return err
+		}
+		if role == "pg_monitor" {
+			inherited.Add(1)
+		}
+		_, err := tx.ExecContext(ctx, "SET LOCAL ROLE pg_monitor")
+		return err
+	}, c.hasShared.Load)
+	assert.Zero(t, inherited.Load())
 }
 
 func TestChainedHandlerWithItsOwnRoleRunsOnceInEachModeOfPgx(t *testing.T) {
