@@ -18,6 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/logs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/need"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/routers"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -207,6 +208,38 @@ func TestV3SeesWhichMessagesAreRedelivered(t *testing.T) {
 			forwarded := f.receive(messages)
 			require.False(f, v3.IsMessageRedelivered(forwarded), "a published copy is a new delivery")
 			forwarded.Ack()
+		}
+	})
+}
+
+// Under Concurrency, the subscriber builds a waiting message once to read its entity, and again to deliver it.
+func TestV3SeesNoRedeliveryInAMessageThatWaitedForItsPredecessor(t *testing.T) {
+	onEitherService(t, func(s *service) {
+		config := s.v3Config()
+		config.Consume.Qos.PrefetchCount = 10
+		subscriber, publisher := s.watermillSubscriber(amqpv3.Convert(config)), s.watermillPublisher(amqpv3.Convert(config))
+		router, seen, overtaken := message.NewDefaultRouter(s.log), make(chan bool, 4), make(chan struct{})
+		router.AddMiddleware(
+			testdb.Must(middleware.NewFailureHandling(nil, publisherFunc(func() error { return nil }), nil, "poison"))(s),
+			testdb.Must(middleware.NewPartitioning(byEntity, middleware.Concurrency(4)))(s),
+		)
+		router.AddConsumerHandler("stock", s.topic, subscriber, func(msg *message.Message) error {
+			switch string(msg.Payload) {
+			case "slow":
+				wait.Receive(s, "another entity's message", overtaken)
+			case "overtakes":
+				close(overtaken)
+			}
+			seen <- v3.IsMessageRedelivered(msg)
+			return nil
+		})
+		routers.Run(s, router)
+		events := []*message.Message{
+			newMessage("c", "first"), newMessage("a", "slow"), newMessage("a", "waits"), newMessage("b", "overtakes"),
+		}
+		require.NoError(s, publisher.Publish(s.topic, events...))
+		for range events {
+			require.False(s, wait.Receive(s, "a message", seen))
 		}
 	})
 }
