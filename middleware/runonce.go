@@ -23,15 +23,10 @@ import (
 //
 // Work runs on the calling goroutine, and runs again after a deadlock, a lost connection, or a slow statement in a full pool.
 // If it returns an error or panics, or if ctx ends before the commit, nothing is recorded, and the key can be used again. A
-// panic propagates, as does that of an AfterCommit function after the commit. RunOnce returns the error of work or of ctx,
-// and otherwise usually one of these:
-//   - [deduplicator.ErrNoKey]: the key is empty.
-//   - [deduplicator.ErrConflict]: the key is recorded with other content.
-//   - [deduplicator.ErrUnavailable]: the database is down, or the call has waited for 5 to 10 s for a lock or for another
-//     call with its key. In a full pool, only ctx may limit that wait. The effect may have been committed, so repeat the
-//     call with the same key.
-//   - [deduplicator.ErrInvalidOption]: another argument is missing, ctx already has a transaction, or the store needs
-//     [deduplicator.Isolation].
+// panic propagates, as does that of an AfterCommit function after the commit.
+//
+// After [deduplicator.ErrUnavailable], the effect may have been committed, so repeat the call with the same key. The
+// package's documentation lists the errors, under "Errors of RunOnce".
 //
 // A key has no known age, so work runs again once its key is deleted. Even under a Retention, keys therefore stay until you
 // call [deduplicator.Store.Clean] with name, or until a handler of the same name deletes them with its own.
