@@ -33,6 +33,7 @@ func TestStatusIsSaved(t *testing.T) {
 	require.Equal(t, "paid", query(t, db, "SELECT status FROM orders"))
 }
 
+// Publish one message at a time, because a second one that waits in the GoChannel can stop the fake clock.
 func TestFailingEventIsPoisoned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := must(sql.Open("sqlite", ":memory:"))
