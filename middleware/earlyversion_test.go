@@ -10,7 +10,6 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	watermillmw "github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/jackc/pgx/v5/pgconn"
-	_ "github.com/lib/pq"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -56,7 +55,6 @@ func TestEventHasTheSameFateWithAndWithoutTheShortcut(t *testing.T) {
 	}{
 		"without the shortcut": {driver: testdb.PGX, mode: "cache_statement", between: true},
 		"pgx":                  {driver: testdb.PGX},
-		"pq":                   {driver: testdb.PQ},
 		"cache_statement":      {driver: testdb.PGX, mode: "cache_statement"},
 		"cache_describe":       {driver: testdb.PGX, mode: "cache_describe"},
 		"describe_exec":        {driver: testdb.PGX, mode: "describe_exec"},

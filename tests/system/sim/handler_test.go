@@ -26,7 +26,7 @@ var (
 	errHandler         = errors.New("unknown product")
 	errPermanent       = errors.New("invalid quantity")
 	errNetwork   error = &net.OpError{Op: "dial", Net: "tcp", Err: syscall.ECONNREFUSED}
-	errData            = json.Unmarshal([]byte("{"), &struct{}{})
+	errData            = json.Unmarshal([]byte(`"one"`), new(int))
 )
 
 // call is one run of the handler for an event. Effects and outputs carry its id, which tells those of a committed call
