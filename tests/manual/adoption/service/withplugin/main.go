@@ -44,7 +44,7 @@ func main() {
 	store := must(pgxstore.Open(ctx, pool)) // It creates the library's tables.
 	db := pgxstore.JoinPool(pool)           // for your repositories, instead of the pool
 	eventID, orderID := deduplicator.FromMetadata("event_id"), deduplicator.FromMetadata("order_id")
-	report := telemetry.Report(meters, nil) // optional: metrics for your OpenTelemetry provider
+	report := telemetry.Report(meters, nil) // optional; meters is an OpenTelemetry MeterProvider
 	router.AddPlugin(middleware.Deduplicate(store, eventID, middleware.KeepOrder(orderID), report))
 
 	subscriber := func(suffix string) message.Subscriber {
