@@ -16,6 +16,7 @@ import (
 // DecodedText is the text that an error of encoding/json is about.
 type DecodedText int
 
+// These are the texts that a handler can decode.
 const (
 	UnknownText DecodedText = iota // It could be either text, or the error is not of encoding/json.
 	Payload
