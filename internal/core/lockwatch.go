@@ -67,9 +67,9 @@ func (w *lockWatch) interval() time.Duration {
 	return min(longestLookInterval, cmp.Or(w.limit/4, longestLookInterval))
 }
 
-// watchLocks starts the watch. The caller must call [lockWatch.stop].
+// watchLocks starts the watch. [Tx.runToCommit] stops it.
 func (tx *Tx) watchLocks(ctx context.Context) {
-	if w := &tx.locks; tx.store.db.Dialect == sqldb.PostgreSQL && tx.mayWaitForLocks() {
+	if w := &tx.locks; tx.mayWaitForLocks() {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.clearUntil, w.timer = time.Now(), time.AfterFunc(w.interval(), func() { tx.lookForLocks(ctx) })
@@ -144,7 +144,7 @@ func (w *lockWatch) checkForDoubt() {
 // one cancellation for each transaction. If that fails, the limit ends the wait.
 func (tx *Tx) cancelWait(ctx context.Context) {
 	w, signalled := &tx.locks, make(chan struct{})
-	_ = tx.store.intervene(ctx, func(ctx context.Context, other *sql.Tx) error {
+	_ = postgres{}.intervene(ctx, tx.store, func(ctx context.Context, other *sql.Tx) error {
 		// Decide only now that there is a connection, or a rollback in a full pool would wait for one too.
 		w.mu.Lock()
 		maySend := w.signalled == nil && !w.isEnding

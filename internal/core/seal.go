@@ -99,33 +99,10 @@ type sealChoice struct {
 	nextProbe atomic.Pointer[time.Time] // When to try XA again. Nil until a group's probe has been refused.
 }
 
-// chooseSeal finds the strongest seal that the database and the options allow.
 func (s *Store) chooseSeal(ctx context.Context) error {
-	kind, err := s.strongestSeal(ctx)
+	kind, err := s.protocol.strongestSeal(ctx, s)
 	s.groups.seal.kind.Store(kind)
 	return err
-}
-
-func (s *Store) strongestSeal(ctx context.Context) (*sealKind, error) {
-	switch {
-	case s.db.Dialect == sqldb.SQLite:
-		return sealByForeignKey, nil
-	case s.db.Dialect == sqldb.PostgreSQL:
-		isDirect, err := s.mayChangeSession(ctx)
-		if isDirect {
-			return sealByCursor, err
-		}
-		return sealByPooledCursor, err
-	case s.server.Galera:
-		return sealOnGalera, nil
-	case s.config.NoXA:
-		return sealWithNoXA, nil
-	}
-	err := s.probeXA(ctx)
-	if sqldb.Answered(err) {
-		return sealWhileXARefused, nil
-	}
-	return sealByXA, err
 }
 
 // sealForGroup returns the seal for a group that is about to begin. Proxies refuse XA with codes of their own, so a

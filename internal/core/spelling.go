@@ -76,7 +76,7 @@ func (tx *Tx) claimInTurn(ctx context.Context, usual Claim) (isNew bool, err err
 		return false, spellingConflict(tx.claim, usual.Key)
 	}
 	// Renew the row, which must not expire before the key that it stands for.
-	renew := "UPDATE {processed_messages} SET processed_at = " + tx.store.db.Dialect.FromNow(0) + whereKeyOn(tx.store.db)
+	renew := "UPDATE {processed_messages}" + setRenewed(tx.store.db) + whereKeyOn(tx.store.db)
 	_, err = tx.ExecContext(ctx, tx.store.db.Bind(renew), usual.args()...)
 	return err == nil, err
 }
