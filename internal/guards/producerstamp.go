@@ -1,5 +1,4 @@
-// Package stamps reads and writes the numbers that package producer gives messages.
-package stamps
+package guards
 
 import (
 	"encoding/json"
@@ -12,14 +11,14 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/legacy"
 )
 
-// Package producer says what they mean.
+// Package producer exports and documents these errors.
 var (
-	ErrFenced  = errors.New("producer: fenced")
-	ErrInvalid = errors.New("producer: invalid number")
+	ErrFenced       = errors.New("producer: fenced")
+	ErrInvalidStamp = errors.New("producer: invalid number")
 )
 
-// Stamp is the number of a message, as its metadata carry it.
-type Stamp struct {
+// ProducerStamp is the number that package producer gives a message, as its metadata carry it.
+type ProducerStamp struct {
 	Producer string `json:"producer"`
 	Epoch    int64  `json:"epoch"`
 	Entity   string `json:"entity"` // in which it is numbered
@@ -34,23 +33,23 @@ type Stamp struct {
 	Stored bool `json:"stored,omitempty"`
 }
 
-// Parse returns false for a message without a number of its own.
-func Parse(msg *message.Message) (s Stamp, ok bool, err error) {
+// ParseProducerStamp returns false for a message without a number of its own.
+func ParseProducerStamp(msg *message.Message) (s ProducerStamp, ok bool, err error) {
 	text, ok := msg.Metadata[envelope.Producer]
 	if !ok {
 		return s, false, nil
 	}
 	if err := json.Unmarshal([]byte(text), &s); err != nil || s.Producer == "" || s.Epoch < 1 || s.Number < 1 {
 		if old, valid := legacy.ParseStamp(msg.Metadata); valid {
-			return Stamp(old), old.Message == msg.UUID, nil
+			return ProducerStamp(old), old.Message == msg.UUID, nil
 		}
-		return s, false, fmt.Errorf("%w: metadata field %q must be as producer.Producer writes it", ErrInvalid, envelope.Producer)
+		return s, false, fmt.Errorf("%w: metadata field %q must be as producer.Producer writes it", ErrInvalidStamp, envelope.Producer)
 	}
 	return s, s.Message == msg.UUID, nil
 }
 
 // Set gives msg the number.
-func (s Stamp) Set(msg *message.Message) {
+func (s ProducerStamp) Set(msg *message.Message) {
 	text, _ := json.Marshal(s) // strings and numbers can always be encoded
 	envelope.Set(msg, envelope.Producer, string(text))
 }
