@@ -3,6 +3,7 @@ package envelope
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"unicode/utf8"
@@ -10,6 +11,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope/extract"
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 )
 
 // MaxKeyLength is ordering.MaxKeyLength.
@@ -28,13 +30,26 @@ func CheckKey(key string) string {
 	return ""
 }
 
-// StampKey sets [PartitionKey] to the entity that find returns. It keeps a key that the message already has, unless a
-// handler has copied that key with its input. A nil find accepts only messages that have their key. If the message has
-// no usable key, StampKey leaves it unchanged, and returns the reason and any error of find.
+// EntityOf calls find. It returns ordering.ErrNoEntity where that finds nothing.
+func EntityOf(msg *message.Message, find func(*message.Message) (string, error)) (string, error) {
+	id, err := find(msg)
+	if err == nil && id == "" {
+		err = errors.New("it is empty")
+	}
+	if err != nil && !errors.Is(err, errs.ErrNoEntity) {
+		err = fmt.Errorf("%w: %w", errs.ErrNoEntity, err)
+	}
+	return id, err
+}
+
+// StampKey is the first step of each broker's Publish. It sets [PartitionKey] to the entity that find returns. It keeps a
+// key that the message already has, unless a handler has copied that key with its input. A nil find accepts only messages
+// that have their key. If the message has no usable key, StampKey leaves it unchanged, and returns an ordering.KeyError.
+// Otherwise it returns the error of [CheckFieldCount].
 //
 // A dead letter may have failed for lack of an entity, and would be redelivered for ever if it were refused. It gets the
 // key [NoEntity], which is replaced when it is published again with an entity.
-func StampKey(topic string, msg *message.Message, find func(*message.Message) (string, error)) (reason string, cause error) {
+func StampKey(topic string, msg *message.Message, find func(*message.Message) (string, error)) error {
 	value := msg.Metadata.Get(PartitionKey)
 	hasFailed := IsPoisoned(msg.Metadata) || PurposeOf(topic, msg) != NewMessage
 	isMissing := value == "" || value == NoEntity && msg.Metadata[UnusableKey] == ""
@@ -47,12 +62,12 @@ func StampKey(topic string, msg *message.Message, find func(*message.Message) (s
 		case err == nil && own != "":
 			value = own
 		case err != nil && value == "":
-			return "key function failed", err
+			return errs.NewKeyError(topic, msg.UUID, "key function failed", err)
 		}
 	}
 	if reason := CheckKey(value); reason != "" {
 		if !hasFailed {
-			return reason, nil
+			return errs.NewKeyError(topic, msg.UUID, reason, nil)
 		}
 		if value != "" && value == msg.Metadata[PartitionKey] && PurposeOf(topic, msg) != NewMessage {
 			Set(msg, UnusableKey, value)
@@ -62,7 +77,7 @@ func StampKey(topic string, msg *message.Message, find func(*message.Message) (s
 	if msg.Metadata[PartitionKey] != value {
 		Set(msg, PartitionKey, value)
 	}
-	return "", nil
+	return CheckFieldCount(topic, msg)
 }
 
 // ForPublish returns the copies to which a broker's Publish gives their keys. They share payload, metadata and context with

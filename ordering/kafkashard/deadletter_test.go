@@ -10,7 +10,6 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/entities"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/ordering/kafkashard"
@@ -19,7 +18,7 @@ import (
 // stored returns the record that a publisher with the key "order_id" writes.
 func stored(t *testing.T, topic string, msg *message.Message) *sarama.ConsumerMessage {
 	t.Helper()
-	require.NoError(t, entities.StampKey(topic, msg, ordering.FromMetadata("order_id")))
+	require.NoError(t, envelope.StampKey(topic, msg, ordering.FromMetadata("order_id")))
 	sent, err := kafkashard.Marshaler{}.Marshal(topic, msg)
 	require.NoError(t, err)
 	record := &sarama.ConsumerMessage{Topic: topic}

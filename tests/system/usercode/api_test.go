@@ -25,7 +25,7 @@ var withoutRow = map[string]string{
 	`write\.Tx\.QueryRowContext`:                                  "it is called like ExecContext, on the handler's goroutine",
 	`.*\.logger`:                                                  "Watermill's Router does not survive a logger's panic either",
 	`redisstore\..*`:                                              "it has no transaction, and makes none of these promises",
-	`(amqp|kafka)shard\.(Config\.Key|NewWatermillPublisher\.key)`: "entities.StampKey calls it, as for the rows of broker.Config.Key",
+	`(amqp|kafka)shard\.(Config\.Key|NewWatermillPublisher\.key)`: "envelope.StampKey calls it, as for the rows of broker.Config.Key",
 
 	`middleware\.NewFailureHandling\.subscriber`:           "it is called at the start",
 	`middleware\.PanicError\.Value`:                        "the library fills it in",

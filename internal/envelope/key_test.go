@@ -1,4 +1,4 @@
-package entities_test
+package envelope_test
 
 import (
 	"errors"
@@ -10,7 +10,6 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message/router/middleware"
 	"github.com/stretchr/testify/require"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/entities"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
@@ -18,7 +17,7 @@ import (
 func TestEntityThatIsEmptyOrUnreadableIsNoEntity(t *testing.T) {
 	t.Parallel()
 	for _, failure := range []error{nil, errors.New("malformed payload")} {
-		_, err := entities.Of(&message.Message{}, func(*message.Message) (string, error) { return "", failure })
+		_, err := envelope.EntityOf(&message.Message{}, func(*message.Message) (string, error) { return "", failure })
 		require.ErrorIs(t, err, ordering.ErrNoEntity)
 	}
 }
@@ -34,7 +33,7 @@ func TestPoisonedMessageWithoutAnEntityGetsItsKeyOnceItIsRepaired(t *testing.T) 
 	msg, longest := message.NewMessage("1", nil), strings.Repeat("x", ordering.MaxKeyLength)
 	poison(msg)
 	for _, want := range []string{"ordering_no_entity", longest} {
-		require.NoError(t, entities.StampKey("orders", msg, ordering.FromMetadata("order_id")))
+		require.NoError(t, envelope.StampKey("orders", msg, ordering.FromMetadata("order_id")))
 		require.Equal(t, want, msg.Metadata.Get("ordering_partition_key"))
 		msg.Metadata.Set("order_id", longest)
 	}
@@ -48,13 +47,13 @@ func TestTooManyFieldsAreRefusedExceptInADeadLetter(t *testing.T) {
 		msg.Metadata.Set(strconv.Itoa(field), "7")
 	}
 	msg.Metadata.Set(ordering.PublishedAtMetadata, "2026-01-01T00:00:00Z")
-	require.NoError(t, entities.StampKey("orders", msg, byOrder), "the key and the time do not count")
+	require.NoError(t, envelope.StampKey("orders", msg, byOrder), "the key and the time do not count")
 
 	msg.Metadata.Set("one more", "7")
-	err := entities.StampKey("orders", msg, byOrder)
+	err := envelope.StampKey("orders", msg, byOrder)
 	require.ErrorIs(t, err, ordering.ErrInvalidMessage)
 	require.ErrorContains(t, err, "8001 metadata fields, the limit is 8000")
 
 	poison(msg)
-	require.NoError(t, entities.StampKey("poison", msg, byOrder))
+	require.NoError(t, envelope.StampKey("poison", msg, byOrder))
 }
