@@ -12,6 +12,7 @@ package schema
 //     since 1970.
 //   - processed_messages.fingerprint has 32 bytes if the event's entity is known: see core/fingerprint.go. Those are 4
 //     bytes of the content's hash, 4 of the entity's, and 24 zero bytes. Release 23 compares only the first four.
+//     The zeros are always written, but the store also reads the 8 bytes alone.
 //   - A key that has a UUID in an unusual spelling gets a second row of processed_messages, under the usual spelling: see
 //     core/spelling.go. Its fingerprint begins with "as:", and it expires like a key. To release 23 that is the key of
 //     another message.
