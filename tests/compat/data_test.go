@@ -80,7 +80,6 @@ func (c storedData) continueOnEachServer(t *testing.T) {
 		require.NoError(t, gob.NewDecoder(u.runBaseline()).Decode(&u.handover))
 		u.runBaseline("-crash")
 		u.requireRowsInEveryTable(c.format)
-		u.awaitEndOfOldHeartbeats()
 
 		config := shop.Config{DB: u.db, LedgerDB: u.ledgerDB, Driver: database.Driver.Name}
 		u.shop = testdb.Must(shop.Start(t.Context(), config))(t)
@@ -147,7 +146,7 @@ func (u *shopUpgrade) requireRowsInEveryTable(format int) {
 		for _, match := range createTable.FindAllSubmatch(testdb.Must(os.ReadFile(file))(u.t), -1) {
 			db, table := u.db, string(match[1])
 			if table == "handler_instances" && format >= 6 {
-				continue // Such a release only reads it.
+				continue // Such a release never writes it.
 			}
 			if table == "external_effects" {
 				db = u.ledgerDB
@@ -155,13 +154,6 @@ func (u *shopUpgrade) requireRowsInEveryTable(format int) {
 			require.Positive(u.t, testdb.Count(u.t, db, "SELECT COUNT(*) FROM "+table), "rows in %s", table)
 		}
 	}
-}
-
-// awaitEndOfOldHeartbeats waits until no instance with the heartbeats of format 4 seems to run. Today's code refuses to
-// start beside one.
-func (u *shopUpgrade) awaitEndOfOldHeartbeats() {
-	const alive = 5 * time.Second
-	testdb.Await(u.t, u.db, 0, "SELECT COUNT(*) FROM handler_instances WHERE seen_at >= "+u.database.Driver.Dialect.FromNow(-alive))
 }
 
 // continueFormat3 finds a paused handler, and an entity that waits behind a blocked partition key.

@@ -20,7 +20,9 @@ func TestClockThatIsSetBackKeepsNoInstanceAlive(t *testing.T) {
 	t.Parallel()
 	on(t, func(t *testing.T, db *sql.DB) {
 		store := open(t, db)
-		exec(t, db, "INSERT INTO handler_instances (consumer_name, instance, service, topic, seen_at) VALUES ('stock', '0', 'another', '', "+
+		exec(t, db, "INSERT INTO handler_reports (consumer_name, instance, process, service, topic, report)"+
+			" VALUES ('stock', '0', 'ended', 'another', '', '{}')")
+		exec(t, db, "INSERT INTO process_heartbeats (process, revision, seen_at) VALUES ('ended', 1, "+
 			core.StoreOf(store).Database().Dialect.FromNow(18*24*time.Hour)+")")
 		member := must(core.StoreOf(store).Join(t.Context(), "stock", "orders"))(t)
 		defer member.Leave()
