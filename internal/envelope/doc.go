@@ -8,6 +8,6 @@
 // handler meant a copied partition key, so that key is only a fallback.
 //
 // [EncodeMessage] and [DecodeMessage] return every byte of a message, including a UUID or metadata that is not UTF-8,
-// and the difference between a nil payload and an empty one. What they store is read by earlier releases too, so the
-// form must not change.
+// and the difference between a nil payload and an empty one. What they store is part of format 6, and every release of
+// that format reads it, so the form must not change.
 package envelope

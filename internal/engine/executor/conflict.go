@@ -30,8 +30,8 @@ type Subject struct {
 	Version         int64  `json:"version,omitempty"`
 }
 
-// RecordedSubject returns what is known about a held message. The result is zero if an earlier release of this library
-// last wrote the row.
+// RecordedSubject returns what is known about a held message. The result is zero if the row was last written before
+// format 5, or by one of that format's first releases.
 func (in *Input) RecordedSubject() Subject { return in.record().Subject }
 
 func subjectOf(id identity) Subject {
@@ -98,8 +98,8 @@ func replacedFailure(failure *Failure) *Failure {
 		"so skip this copy of it; it has failed with: %w", failure.Err))
 }
 
-// ConflictingKey returns the stored key that a conflict could not claim, or "" if an earlier release of this library
-// last wrote the row.
+// ConflictingKey returns the stored key that a conflict could not claim, or "" if the row was last written before format 5,
+// or by one of that format's first releases.
 func (in *Input) ConflictingKey() string {
 	if in.record().Conflict == nil {
 		return ""

@@ -28,7 +28,7 @@ var (
 func (e *Executor) unreadOriginals(ctx context.Context, jobs []*Job) ([]heldstore.Original, error) {
 	originals, err := e.Policy.Store.Originals(ctx, claimsOf(jobs))
 	return slices.DeleteFunc(originals, func(o heldstore.Original) bool {
-		// Check the reason too: after a retry, an older release of this library updates the reason, but not the record.
+		// Check the reason too: after a retry, the release of format 2 updates the reason, but not the record.
 		return !HeldInput(&o.Held).stored.Unread || o.Held.Reason == heldstore.Unknown
 	}), err
 }

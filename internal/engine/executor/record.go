@@ -30,7 +30,7 @@ type ContextValue struct {
 // heldRecord is what was known about a message when it was held, beyond its columns. It is stored as JSON in the
 // metadata field [envelope.HeldRecord], so its field names are part of the stored format.
 type heldRecord struct {
-	// Topic is the row's topic. A record with another topic is ignored: an older release of this library has copied it
+	// Topic is the row's topic. A record with another topic is ignored: the release of format 2 has copied it
 	// into an output's metadata.
 	Topic string `json:"topic"`
 
@@ -59,12 +59,12 @@ type heldRecord struct {
 
 	Context map[string][]byte `json:"context,omitempty"`
 
-	// Subject and Conflict are for operators: the search and corrections need them. An earlier release of this library
-	// drops both when it retries the message.
+	// Subject and Conflict are for operators: the search and corrections need them. Formats 3 and 4, and the first
+	// releases of format 5, drop both when they retry the message.
 	Subject  Subject         `json:"subject,omitzero"`
 	Conflict *conflictRecord `json:"conflict,omitempty"`
 
-	// inferred says that the row has no record, because an older release wrote it.
+	// inferred says that the row has no record, because it is of format 1 or 2.
 	inferred bool
 }
 
@@ -268,7 +268,7 @@ func FilteredFailure() *Failure {
 func (in *Input) NeverPassed() bool { return !in.Passed && (in.Held == nil || in.wasHeldUnpassed()) }
 
 // wasHeldUnpassed reports whether a held message has certainly never passed the middlewares. In doubt it reports false,
-// because the records of earlier releases lack the field Passed.
+// because the records of format 3 lack the field Passed.
 func (in *Input) wasHeldUnpassed() bool {
 	record := in.record()
 	return record.Unreached && !record.Passed && !record.inferred && !strings.Contains(in.Held.Error, ErrBypassed.Error())

@@ -71,7 +71,7 @@ func (s session) moveProduced(ctx context.Context) (more bool, err error) {
 		if err != nil {
 			return err
 		}
-		// Stamp the message with its original time. The old release may have published it already, so it must not look new
+		// Stamp the message with its original time. Format 1 may have published it already, so it must not look new
 		// to a consumer with a Retention.
 		msg := &message.Message{Metadata: metadata}
 		envelope.Stamp(msg, time.UnixMicro(created))

@@ -14,7 +14,8 @@ import (
 )
 
 // This file handles delays that appear after an output was stored: those of the Router's middlewares and publisher
-// decorators, and those that an earlier release has stored. Such an output moves from the outbox to the schedule.
+// decorators, and those that were stored without schema step 4, as always up to format 3. Such an output moves from the
+// outbox to the schedule.
 
 // notDueError aborts a publish before it reaches the broker, because one of its messages has a delay that has not
 // passed. It is no failure: the outbox moves that message to the schedule.
@@ -47,7 +48,7 @@ func (o *Outbox) notDue(topic string, msg *message.Message) *notDueError {
 // hasLeftSchedule reports whether msg has already waited for its delay: its outbox row was stored after the time in its
 // metadata, as the mover's rows are. Such a message must not return to the schedule, where later outputs of its entity
 // would overtake it. Comparing its due time with the clock would be unreliable: this process may lag behind the
-// database's clock, and earlier releases did not round due times up.
+// database's clock, and format 4 and the first releases of format 5 did not round due times up.
 func hasLeftSchedule(h header, msg *message.Message) bool {
 	fields := fieldsOf(msg.Metadata)
 	if fields.until == "" {
