@@ -18,7 +18,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
-	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain/failure"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -143,7 +143,7 @@ func (d *delivery) accept(msg *message.Message) bool {
 		return false
 	}
 	ctx, cancel := context.WithCancel(context.WithValue(msg.Context(), deliveryKey{}, d))
-	msg.SetContext(executor.ReportWaits(plain.WithFailureWatcher(ctx, d), d.probe.judgeWait))
+	msg.SetContext(executor.ReportWaits(failure.WithWatcher(ctx, d), d.probe.judgeWait))
 	d.message, d.interrupt, d.seen.payload = msg, cancel, bytes.Clone(msg.Payload)
 	select {
 	case <-d.arrivals: // Nobody needs the nacked message any more.
@@ -169,7 +169,7 @@ func (p *probe) judgeWait(cause error) {
 
 func (p *probe) refused(err error) { p.stop(fmt.Errorf("the library refuses the set-up: %w", err)) }
 
-// AttemptFailed implements [plain.FailureWatcher].
+// AttemptFailed implements [failure.Watcher].
 func (d *delivery) AttemptFailed(err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -179,7 +179,7 @@ func (d *delivery) AttemptFailed(err error) {
 	}
 }
 
-// Poisoned implements [plain.FailureWatcher].
+// Poisoned implements [failure.Watcher].
 func (d *delivery) Poisoned(cause error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

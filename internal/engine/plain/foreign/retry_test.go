@@ -1,9 +1,10 @@
-package plain_test
+package foreign_test
 
 import (
 	"errors"
 	"testing"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
@@ -15,7 +16,7 @@ import (
 func TestFailureOfAMessageLiteralIsReturned(t *testing.T) {
 	t.Parallel()
 	rejected := errors.New("rejected")
-	partitioning, err := middleware.NewPartitioning(ordering.FromMetadata("order_id"), quiet)
+	partitioning, err := middleware.NewPartitioning(ordering.FromMetadata("order_id"), middleware.Logger(watermill.NopLogger{}))
 	require.NoError(t, err)
 	handle := partitioning(func(*message.Message) ([]*message.Message, error) { return nil, rejected })
 	for range 2 {

@@ -1,4 +1,4 @@
-package plain
+package failure
 
 import (
 	"context"
@@ -6,9 +6,9 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 )
 
-// FailureWatcher learns what becomes of a failing message. Package handlertest needs one, because a poisoned message is
+// Watcher learns what becomes of a failing message. Package handlertest needs one, because a poisoned message is
 // acked just like one that a middleware has lost.
-type FailureWatcher interface {
+type Watcher interface {
 	AttemptFailed(err error)
 	Poisoned(cause error)
 }
@@ -16,14 +16,14 @@ type FailureWatcher interface {
 // watcherKey includes the handler, because GoChannel can hand a context on to another.
 type watcherKey struct{ handler string }
 
-// WithFailureWatcher returns a message's context with a watcher, which a [FailureHandling] calls.
-func WithFailureWatcher(ctx context.Context, watcher FailureWatcher) context.Context {
+// WithWatcher returns a message's context with a watcher, which a [Handling] calls.
+func WithWatcher(ctx context.Context, watcher Watcher) context.Context {
 	return context.WithValue(ctx, watcherKey{message.HandlerNameFromCtx(ctx)}, watcher)
 }
 
 // watcher never returns nil.
-func (d *delivery) watcher() FailureWatcher {
-	if watcher, ok := d.arrived.Context().Value(watcherKey{d.handler}).(FailureWatcher); ok {
+func (d *delivery) watcher() Watcher {
+	if watcher, ok := d.Arrived.Context().Value(watcherKey{d.Handler}).(Watcher); ok {
 		return watcher
 	}
 	return noWatcher{}

@@ -1,4 +1,4 @@
-package plain
+package foreign
 
 import (
 	"context"
@@ -6,12 +6,14 @@ import (
 	"sync/atomic"
 
 	"github.com/ThreeDotsLabs/watermill/message"
+
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 )
 
 // Watermill's Timeout cancels its context when the attempt returns, and leaves that context on the message. The
 // publishers of watermill-amqp, watermill-sql and Redis Streams refuse such a message, so PoisonQueue could never
-// publish it. endAttempt therefore detaches a poison message from its deadline. Since the message may be retried
-// instead, beginAttempt attaches it again.
+// publish it. EndAttempt therefore detaches a poison message from its deadline. Since the message may be retried
+// instead, BeginAttempt attaches it again.
 
 type lastAttemptKey struct{ msg *message.Message }
 
@@ -40,20 +42,21 @@ func (c *betweenAttempts) Value(key any) any {
 	return c.Context.Value(key)
 }
 
-func endAttempt(msg *message.Message, err error) {
+// EndAttempt leaves err on the message for its next attempt, and detaches a poison message from its deadline.
+func EndAttempt(msg *message.Message, err error) {
 	ctx := msg.Context()
-	if _, hasDeadline := ctx.Deadline(); !hasDeadline && ctx.Err() == nil && !isAcked(msg) {
+	if _, hasDeadline := ctx.Deadline(); !hasDeadline && ctx.Err() == nil && !plain.IsAcked(msg) {
 		return
 	}
 	between := &betweenAttempts{Context: ctx, key: lastAttemptKey{msg}, attempt: ctx, err: err}
-	if IsPoison(err) {
+	if plain.IsPoison(err) {
 		between.Context = context.WithoutCancel(ctx)
 	}
 	msg.SetContext(between)
 }
 
-// beginAttempt returns the previous failure if the message is retried after its context has ended, and otherwise nil.
-func beginAttempt(msg *message.Message) error {
+// BeginAttempt returns the previous failure if the message is retried after its context has ended, and otherwise nil.
+func BeginAttempt(msg *message.Message) error {
 	last, isRetry := msg.Context().Value(lastAttemptKey{msg}).(*betweenAttempts)
 	if !isRetry {
 		return nil
@@ -65,13 +68,13 @@ func beginAttempt(msg *message.Message) error {
 	if last.attempt.Err() != nil && msg.Context() == last {
 		// Put the ended context back, because a user's own retry middleware may go on until the context ends.
 		msg.SetContext(&betweenAttempts{Context: last.attempt, key: last.key, attempt: last.attempt, err: last.err})
-		return blame(last.attempt, last.err)
+		return plain.Blame(last.attempt, last.err)
 	}
 	if ctx := msg.Context(); last.attempt.Err() != nil && ctx.Done() != nil && ctx.Err() == nil {
 		return nil // A Retry has kept the detached context, and a Timeout has derived a new deadline from it.
 	}
 	if last.attempt.Err() != nil {
-		endAttempt(msg, last.err)
+		EndAttempt(msg, last.err)
 		return fmt.Errorf("middleware: a Retry before a Timeout needs ResetContextOnRetry; "+
 			"the attempt before failed: %w", last.err)
 	}

@@ -1,4 +1,4 @@
-package plain
+package transact
 
 import (
 	"context"
@@ -10,6 +10,8 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain/foreign"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -18,7 +20,7 @@ import (
 // Transactional is the deduplication middleware, or stale rejection if its policy has no key. It is safe for
 // concurrent use once its fields are set.
 type Transactional struct {
-	Common
+	plain.Common
 	Policy *executor.Policy
 
 	// Outbox stores what handlers return. It may be nil.
@@ -30,9 +32,23 @@ type Transactional struct {
 
 	Observer executor.Observer
 
-	handlers lazyMap[routerbind.Route, handler]
+	handlers plain.LazyMap[routerbind.Route, handler]
 	workers  executor.WorkerWatch
 }
+
+// Set-ups that are refused, each with its remedy.
+const (
+	problemNoName = "the message has no handler name, under which its key and version are stored: give the handler " +
+		"a name that is not empty, and let each earlier middleware derive its context from msg.Context()"
+	problemOrder = "it runs inside the transaction of NewStaleRejection, which would commit without the key: " +
+		"add NewDeduplication first" + plain.HintOrderOfCalls
+	problemTwoVersions = "the version is compared twice in one transaction. Either the handler has two of " +
+		"NewStaleRejection and RejectStale, which would drop every event as stale: keep one. Or a middleware retries inside " +
+		"the transaction, which can double the handler's writes: remove it, or add it before NewDeduplication"
+	problemTwoStores = "its store is not that of NewDeduplication, whose transaction it joins: give both the same store"
+	problemNoOutbox  = "the handler has returned messages, which are lost if their publish fails after the commit: " +
+		"add the option middleware.Outbox"
+)
 
 // problemOtherUUID is refused only if the second transaction would lack the middlewares of InTransaction. Otherwise the
 // set-up can be right: a middleware may split a message into parts, each with its own UUID and version.
@@ -44,19 +60,19 @@ func (t *Transactional) hasKey() bool { return t.Policy.Extractors.Key != nil }
 
 // Middleware is a [message.HandlerMiddleware].
 func (t *Transactional) Middleware(next message.HandlerFunc) message.HandlerFunc {
-	if t.skips(next) {
+	if t.Skips(next) {
 		return next
 	}
 	prefetch.SetDefaultDatabase(t.Policy.Store)
-	w := &wrapped{Transactional: t, inside: newInside(&t.Common, next), follower: t.followerIn(next)}
-	w.work = t.InTransaction(w.inside.callInnerChain)
+	w := &wrapped{Transactional: t, inside: foreign.NewInside(&t.Common, next), follower: t.followerIn(next)}
+	w.work = t.InTransaction(w.inside.CallInnerChain)
 	return w.handleMessage
 }
 
 // wrapped is a handler function that a [Transactional] has wrapped.
 type wrapped struct {
 	*Transactional
-	inside   *inside
+	inside   *foreign.Inside
 	work     message.HandlerFunc // everything that runs in the transaction
 	follower *Transactional      // See [Transactional.followerIn].
 }
@@ -71,7 +87,7 @@ type identityQuery struct {
 // None of the user's middlewares may run between the two, because it could change the message or skip the handler. An
 // Observer does neither.
 func (t *Transactional) followerIn(next message.HandlerFunc) *Transactional {
-	if !t.hasKey() || t.HasInTransaction || codeOf(next) != codeOf(new(wrapped).handleMessage) {
+	if !t.hasKey() || t.HasInTransaction || foreign.CodeOf(next) != foreign.CodeOf(new(wrapped).handleMessage) {
 		return nil
 	}
 	query := &identityQuery{Context: context.Background()}
@@ -88,39 +104,39 @@ func (w *wrapped) handleMessage(msg *message.Message) (_ []*message.Message, err
 		query.answer = t
 		return nil, nil
 	}
-	defer func() { t.finish(msg, err) }()
-	route := routeOf(ctx)
+	defer func() { t.Finish(msg, err) }()
+	route := plain.RouteOf(ctx)
 	prefetch.SetDatabase(ctx, t.Policy.Store)
 	switch {
 	case route.Handler == "":
-		return nil, t.refuse(problemNoName)
-	case !t.covers(route.Handler):
-		if l := enclosingLane(msg); l != nil {
-			l.isExcepted.Store(true)
+		return nil, t.Refuse(problemNoName)
+	case !t.Covers(route.Handler):
+		if l := plain.EnclosingLane(msg); l != nil {
+			l.IsExcepted.Store(true)
 		}
-		return w.inside.next(msg)
-	case w.inside.refusal() != nil:
-		return nil, w.inside.refusal()
+		return w.inside.Next(msg)
+	case w.inside.Refusal() != nil:
+		return nil, w.inside.Refusal()
 	case executor.PluginProtects(ctx):
-		return nil, t.refuse(problemPlugin)
-	case t.readsPoisonTopic(ctx):
-		return nil, t.refuse(problemPoisonReader)
+		return nil, t.Refuse(plain.ProblemPlugin)
+	case t.ReadsPoisonTopic(ctx):
+		return nil, t.Refuse(plain.ProblemPoisonReader)
 	}
 	if t.Policy.Extractors.Version != nil {
-		tryOf(ctx).noteVersioned()
+		plain.TryOf(ctx).NoteVersioned()
 	}
-	h := t.handlers.get(route, t.newHandler)
+	h := t.handlers.Get(route, t.newHandler)
 	if outer := enclosingCall(msg); outer != nil {
 		return h.joinAndRecord(outer, msg, w.work)
 	}
 	if !t.hasKey() && isInDeduplication(ctx, route.Handler) {
 		if callFrom(ctx).handler.HasInTransaction {
-			return nil, t.refuse(problemOtherUUID)
+			return nil, t.Refuse(problemOtherUUID)
 		}
-		t.warn(route.Handler, problemOtherUUID)
+		t.Warn(route.Handler, problemOtherUUID)
 	}
-	if l := enclosingLane(msg); l != nil {
-		l.hasTransaction.Store(true)
+	if l := plain.EnclosingLane(msg); l != nil {
+		l.HasTransaction.Store(true)
 	}
 	return nil, h.handleInTransaction(msg, w)
 }
@@ -131,10 +147,10 @@ type call struct {
 	context.Context //nolint:containedctx // It is a context.
 
 	handler  *handler
-	identity identity
+	identity plain.Identity
 	job      *executor.Job
 	next     message.HandlerFunc
-	lane     *lane // Nil without partitioning.
+	lane     *plain.Lane // Nil without partitioning.
 	ended    atomic.Bool
 
 	userTime stopwatch
@@ -144,15 +160,13 @@ type call struct {
 	// These fields are reset for each run of the handler, which the store repeats after a deadlock.
 	tx         *sql.Tx
 	isAdmitted bool                  // The claim has raised the version.
-	versioned  *entity               // Set when stale rejection has joined.
+	versioned  *plain.Entity         // Set when stale rejection has joined.
 	failure    atomic.Pointer[error] // See [handler.joinAndRecord].
 }
 
-type callKey struct{}
-
 func (c *call) Value(key any) any {
 	switch key.(type) {
-	case callKey:
+	case plain.CallKey:
 		return c
 	case sqldb.ProtectedKey:
 		// Without this value, the middleware of redisstore would record a key before the commit.
@@ -161,14 +175,19 @@ func (c *call) Value(key any) any {
 	return c.Context.Value(key)
 }
 
+// Encloses implements [plain.Call].
+func (c *call) Encloses(msg *message.Message) bool {
+	return c.identity == plain.IdentityOf(msg) && !c.ended.Load()
+}
+
 func callFrom(ctx context.Context) *call {
-	c, _ := ctx.Value(callKey{}).(*call)
+	c, _ := ctx.Value(plain.CallKey{}).(*call)
 	return c
 }
 
 // enclosingCall returns the call in whose transaction msg is being handled, or nil.
 func enclosingCall(msg *message.Message) *call {
-	if c := callFrom(msg.Context()); c != nil && c.identity == identityOf(msg) && !c.ended.Load() {
+	if c := callFrom(msg.Context()); c != nil && c.Encloses(msg) {
 		return c
 	}
 	return nil
@@ -179,7 +198,7 @@ func enclosingCall(msg *message.Message) *call {
 // it reaches stale rejection.
 func isInDeduplication(ctx context.Context, handler string) bool {
 	c := callFrom(ctx)
-	return c != nil && c.handler.hasKey() && c.identity.handler == handler && !c.ended.Load()
+	return c != nil && c.handler.hasKey() && c.identity.Handler == handler && !c.ended.Load()
 }
 
 var errUnfinished = errors.New("the handler has panicked or is still running")
@@ -208,24 +227,24 @@ func (h *handler) joinAndRecord(outer *call, msg *message.Message, next message.
 func (h *handler) join(outer *call, msg *message.Message, next message.HandlerFunc) ([]*message.Message, error) {
 	switch policy := outer.handler.Policy; {
 	case h.hasKey() && outer.handler.hasKey():
-		return nil, h.refuse(problemAddedTwice)
+		return nil, h.Refuse(plain.ProblemAddedTwice)
 	case h.hasKey():
-		return nil, h.refuse(problemOrder)
+		return nil, h.Refuse(problemOrder)
 	case policy.Extractors.Version != nil, outer.versioned != nil:
-		return nil, h.refuse(problemTwoVersions)
+		return nil, h.Refuse(problemTwoVersions)
 	case policy.Store != h.Policy.Store:
-		return nil, h.refuse(problemTwoStores)
+		return nil, h.Refuse(problemTwoStores)
 	}
 	job := h.executor.JoinJob(msg, outer.job)
 	outer.job.TakeVersion(job)
-	outer.versioned = &entity{id: job.Subject(), find: h.Policy.Extractors.VersionedEntity}
-	outer.job.NameEntity(&outer.versioned.id)
+	outer.versioned = &plain.Entity{ID: job.Subject(), Find: h.Policy.Extractors.VersionedEntity}
+	outer.job.NameEntity(&outer.versioned.ID)
 	if outer.isAdmitted && job.IsReadable() {
 		return next(msg)
 	}
 	outer.userTime.set(outer, false)
 	if failure := h.executor.Admit(outer.tx, job); failure != nil {
-		return nil, errorOf(failure) // After ErrStale the executor rolls back, and records only the key.
+		return nil, plain.ErrorOf(failure) // After ErrStale the executor rolls back, and records only the key.
 	}
 	outer.userTime.set(outer, true)
 	return next(msg)

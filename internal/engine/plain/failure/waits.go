@@ -1,4 +1,4 @@
-package plain
+package failure
 
 import (
 	"cmp"
@@ -14,6 +14,7 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text/quiet"
 )
@@ -39,7 +40,7 @@ const (
 
 // wait makes one pause of at least atLeast, and reports whether the delivery goes on.
 func (d *delivery) wait(ctx context.Context, reason waitReason, cause error, atLeast time.Duration) bool {
-	if isBeingStopped(ctx) {
+	if plain.IsBeingStopped(ctx) {
 		return false
 	}
 	d.setWaiting(reason)
@@ -54,8 +55,8 @@ func (d *delivery) wait(ctx context.Context, reason waitReason, cause error, atL
 
 // logWait writes "Message waits", once a minute for each handler and reason.
 func (d *delivery) logWait(cause error) {
-	if d.waits.log.Allow(d.handler + string(d.waitsFor)) {
-		executor.LogWait(d.Logger, d.verdict.source, cause, d.fields().Add(d.waits.summary(d)))
+	if d.waits.log.Allow(d.Handler + string(d.waitsFor)) {
+		executor.LogWait(d.Logger, d.verdict.source, cause, d.Fields().Add(d.waits.summary(d)))
 	}
 }
 
@@ -73,11 +74,11 @@ func (d *delivery) setWaiting(reason waitReason) {
 	}
 	d.endWaits = append(d.endWaits, d.waits.add(d))
 	for _, observer := range d.Observers {
-		d.callObserver(func() { d.endWaits = append(d.endWaits, observer.Waits(d.arrived.Context(), string(reason))) })
+		d.callObserver(func() { d.endWaits = append(d.endWaits, observer.Waits(d.Arrived.Context(), string(reason))) })
 	}
 }
 
-// waitList has the waiting messages of a [FailureHandling], so that one log line can speak for all of them.
+// waitList has the waiting messages of a [Handling], so that one log line can speak for all of them.
 type waitList struct {
 	log quiet.Rate
 
@@ -97,8 +98,8 @@ func (l *waitList) add(d *delivery) (remove func()) {
 	if l.waiters == nil {
 		l.waiters = map[*delivery]waiter{}
 	}
-	name := cmp.Or(d.entity(), "message "+d.arrived.UUID)
-	l.waiters[d] = waiter{handler: d.handler, name: name, reason: d.waitsFor, since: cmp.Or(d.place.FailedAt(), time.Now())}
+	name := cmp.Or(d.Entity(), "message "+d.Arrived.UUID)
+	l.waiters[d] = waiter{handler: d.Handler, name: name, reason: d.waitsFor, since: cmp.Or(d.place.FailedAt(), time.Now())}
 	return func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -111,7 +112,7 @@ func (l *waitList) summary(d *delivery) watermill.LogFields {
 	l.mu.Lock()
 	alike := slices.Collect(maps.Values(l.waiters))
 	l.mu.Unlock()
-	alike = slices.DeleteFunc(alike, func(w waiter) bool { return w.handler != d.handler || w.reason != d.waitsFor })
+	alike = slices.DeleteFunc(alike, func(w waiter) bool { return w.handler != d.Handler || w.reason != d.waitsFor })
 	slices.SortFunc(alike, func(a, b waiter) int { return a.since.Compare(b.since) })
 	var names, longest []string
 	for _, w := range alike {

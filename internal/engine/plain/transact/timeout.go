@@ -1,4 +1,4 @@
-package plain
+package transact
 
 import (
 	"context"
@@ -9,7 +9,8 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain/foreign"
 )
 
 // timeoutError returns the error of a call whose deadline has passed after its transaction reached the user's code.
@@ -17,17 +18,17 @@ func (h *handler) timeoutError(c *call) error {
 	t := timeout{msg: c.job.Message, userTime: &c.userTime, doubts: new(atomic.Int32)}
 	if c.lane != nil && c.lane.Err() != nil {
 		// The deadline was set before the wait for the lane, so that wait has used part of the time.
-		t.waitedBefore = c.lane.waited
+		t.waitedBefore = c.lane.Waited
 	}
-	if try := tryOf(c); try != nil {
-		t.doubts = &try.doubts
+	if try := plain.TryOf(c); try != nil {
+		t.doubts = &try.Doubts
 	}
-	if h.failures.isOwnTimeout(h.Policy.Store, t) {
+	if h.isOwnTimeout(t) {
 		const hint = "does a call hang, or does a statement wait for a lock? Or was the database's machine lost?"
-		return blame(c, fmt.Errorf("middleware: the handler was not done in time: %w; %s", context.Cause(c), hint))
+		return plain.Blame(c, fmt.Errorf("middleware: the handler was not done in time: %w; %s", context.Cause(c), hint))
 	}
 	err := fmt.Errorf("middleware: the message has spent its time waiting for the database or its lane: %w", context.Cause(c))
-	return &blamelessError{error: err}
+	return plain.Blameless(err)
 }
 
 // timeout is an attempt whose deadline has passed.
@@ -46,15 +47,15 @@ type timeout struct {
 // whose server was not replaced meanwhile. It is not if the library's own statements have had most of the time, and were
 // still waiting. In the remaining cases a healthy message and one that hangs look alike. The message is then tried again,
 // but not for ever: messages that hang could otherwise excuse each other by competing for a lane or a connection.
-func (f *failures) isOwnTimeout(store *core.Store, t timeout) bool {
+func (h *handler) isOwnTimeout(t timeout) bool {
 	used, wasRunning := t.userTime.read()
 	hadItsShare := used >= (t.waitedBefore+time.Since(t.userTime.created))/2
 	switch {
-	case hadItsShare && !store.IsDownOrReplaced(context.WithoutCancel(t.msg.Context()), t.userTime.created):
+	case hadItsShare && !h.Policy.Store.IsDownOrReplaced(context.WithoutCancel(t.msg.Context()), t.userTime.created):
 		return true
 	case hadItsShare, wasRunning:
-		earlierDeliveries := f.count(t.msg, 0).deliveries - 1
-		return earlierDeliveries+int(t.doubts.Add(1)) >= maxFailedDeliveries
+		earlierDeliveries := h.failures.Count(t.msg, 0).Deliveries - 1
+		return earlierDeliveries+int(t.doubts.Add(1)) >= foreign.MaxFailedDeliveries
 	}
 	return false
 }

@@ -1,10 +1,11 @@
-package plain
+package failure
 
 import (
 	"context"
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 )
@@ -63,7 +64,7 @@ func (p *pacer) noteFailure(ctx context.Context, v verdict, took time.Duration) 
 	p.verdict = v
 	p.place.NoteFailure()
 	switch {
-	case hasDeadline(ctx):
+	case plain.HasDeadline(ctx):
 		// Keep the priority of a first attempt. The message could expire while it lets others go first.
 	case took > slowAttempt:
 		p.nextAttempt = prefetch.SlowRetry
@@ -84,7 +85,7 @@ func (p *pacer) pause(ctx context.Context, length time.Duration, kind pauseKind)
 		p.restSlot()
 	case p.hasPermit, p.verdict.isBadData:
 		p.place.Leave()
-	case p.verdict.delay > 0, hasDeadline(ctx):
+	case p.verdict.delay > 0, plain.HasDeadline(ctx):
 		// Keep the place unless a permit arrives. A requested delay is meant to throttle the handler, and a message with a
 		// deadline would expire in a queue.
 		p.awaitPermit(ctx, end)
@@ -121,7 +122,7 @@ func (p *pacer) queueForSlot(ctx context.Context, end time.Time, kind pauseKind)
 		p.slot = p.place.RequestSlot()
 	}
 	if began := time.Now(); !async.IsClosed(p.slot.Granted()) {
-		if await(ctx, p.slot.Granted(), p.place.Permits()) {
+		if plain.Await(ctx, p.slot.Granted(), p.place.Permits()) {
 			p.usePermit()
 			return
 		}
@@ -134,7 +135,7 @@ func (p *pacer) queueForSlot(ctx context.Context, end time.Time, kind pauseKind)
 
 // awaitPermit returns at end, or as soon as the message gets a permit. If end has passed, it takes no permit.
 func (p *pacer) awaitPermit(ctx context.Context, end time.Time) {
-	if rest := time.Until(end); rest > 0 && await(ctx, time.After(rest), p.place.Permits()) {
+	if rest := time.Until(end); rest > 0 && plain.Await(ctx, time.After(rest), p.place.Permits()) {
 		p.usePermit()
 	}
 }
@@ -165,29 +166,9 @@ func (p *pacer) freeSlot(rest time.Duration) {
 // goesOnAfter waits until end, and reports false if the delivery ends first.
 func goesOnAfter(ctx context.Context, end time.Time) bool {
 	if rest := time.Until(end); rest > 0 {
-		await(ctx, time.After(rest), nil)
+		plain.Await(ctx, time.After(rest), nil)
 	} else {
 		prefetch.SetWaiting(ctx, false) // The HandlerTimeout starts anew even after the shortest pause.
 	}
-	return ctx.Err() == nil && !isBeingStopped(ctx)
-}
-
-// await waits for an event between two attempts at the message with ctx, whose HandlerTimeout then starts anew. It also
-// returns as soon as it gets a permit, the context ends, the subscriber closes, or the shard is given up.
-func await[E time.Time | struct{}](ctx context.Context, event <-chan E, permits <-chan struct{}) (hasPermit bool) {
-	prefetch.SetWaiting(ctx, true)
-	defer prefetch.SetWaiting(ctx, false)
-	select {
-	case <-permits:
-		return true
-	case <-event:
-	case <-ctx.Done():
-	case <-prefetch.Releasing(ctx):
-	}
-	return false
-}
-
-func hasDeadline(ctx context.Context) bool {
-	_, has := ctx.Deadline()
-	return has
+	return ctx.Err() == nil && !plain.IsBeingStopped(ctx)
 }

@@ -1,24 +1,21 @@
-package plain
+package failure
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/cenkalti/backoff/v5"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb/txscope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
 )
 
@@ -33,20 +30,11 @@ const slowDeadLetter = time.Minute
 // each call, so a burst of bad events would leave no channel for the service's other publishes.
 const maxDeadLetters = 16
 
-// delivery is a message under a [FailureHandling], from its arrival until its ack or nack.
+// delivery is a message under a [Handling], from its arrival until its ack or nack.
 type delivery struct {
 	*supervised
-	arrived *message.Message // No later middleware sees it, so it stays as the subscriber delivered it.
-	handler string
-	doubts  atomic.Int32 // See [failures.isOwnTimeout].
-
+	plain.Delivery
 	pacer
-	messageOrder
-	lockWait core.LockWait
-
-	readEntity, readKey atomic.Pointer[string] // The entity and key, once later middlewares have read them.
-
-	unknownCalls txscope.UnknownCalls
 
 	httpStatus routerbind.HTTPStatus // The status that the last attempt has set on its copy of the message.
 
@@ -60,7 +48,7 @@ type delivery struct {
 func (d *delivery) runWithinDeadline() (outputs []*message.Message, _ error) {
 	defer d.setWaiting(notWaiting)
 	defer d.leave()
-	ctx, allowed := d.arrived.Context(), d.Subscriber.AckDeadline
+	ctx, allowed := d.Arrived.Context(), d.Subscriber.AckDeadline
 	deadline, hasDeadline := ctx.Deadline()
 	endsWithContext := hasDeadline && (allowed == 0 || time.Until(deadline) <= allowed)
 	if endsWithContext {
@@ -77,7 +65,7 @@ func (d *delivery) runWithinDeadline() (outputs []*message.Message, _ error) {
 		}()
 	}
 	outputs, isDone := d.retryOrPoison(ctx)
-	d.httpStatus.Set(d.arrived, isDone)
+	d.httpStatus.Set(d.Arrived, isDone)
 	if isDone {
 		// An earlier middleware may have retried the message after an interruption marked it as unfinished.
 		d.setUnfinished(false)
@@ -85,18 +73,18 @@ func (d *delivery) runWithinDeadline() (outputs []*message.Message, _ error) {
 	}
 	if endsWithContext {
 		// Let the deadline pass. After an earlier nack, watermill-sql would give the next delivery only the remaining time.
-		d.pause(d.arrived.Context(), time.Until(deadline), beforeProbe)
+		d.pause(d.Arrived.Context(), time.Until(deadline), beforeProbe)
 	}
 	prefetch.Keep(ctx)
 	d.setUnfinished(true)
-	return nil, backoff.Permanent(interrupted(ctx)) // Watermill's Retry, if present, must not try again.
+	return nil, backoff.Permanent(plain.Interrupted(ctx)) // Watermill's Retry, if present, must not try again.
 }
 
 // setUnfinished tells the subscriber, during a shutdown or rebalance, whether it must redeliver the message even if an
 // earlier middleware acks it. The event's name includes the handler, because GoChannel can hand the context on to another.
 func (d *delivery) setUnfinished(isUnfinished bool) {
-	if ctx := d.arrived.Context(); isBeingStopped(ctx) {
-		prefetch.SetUnfinished(ctx, fmt.Sprint(d.handler, " ", executor.DeliveryID(d.arrived)), isUnfinished)
+	if ctx := d.Arrived.Context(); plain.IsBeingStopped(ctx) {
+		prefetch.SetUnfinished(ctx, fmt.Sprint(d.Handler, " ", executor.DeliveryID(d.Arrived)), isUnfinished)
 	}
 }
 
@@ -108,18 +96,20 @@ func (d *delivery) retryOrPoison(ctx context.Context) (_ []*message.Message, isD
 	}
 	counted, free := round{backoff: d.Backoff}, round{backoff: d.Backoff}
 	for d.takePlace(ctx) {
-		t := &try{Context: ctx, delivery: d, number: counted.retries + 1, hasFreeRetry: free.retries+1 < d.Attempts}
+		t := &plain.Try{
+			Context: ctx, Delivery: &d.Delivery, Number: counted.retries + 1, HasFreeRetry: free.retries+1 < d.Attempts,
+		}
 		began := time.Now()
-		outputs, err := t.callWithCopy()
+		outputs, err := d.callWithCopy(t)
 		if err == nil {
-			if t.isCompleted() {
+			if t.IsCompleted() {
 				d.place.Complete()
 			}
 			d.burst.noteLastFailure(d.verdict, false)
 			return outputs, true
 		}
 		d.watcher().AttemptFailed(err)
-		v := t.judge(err)
+		v := d.judge(t, err)
 		d.noteFailure(ctx, v, time.Since(began))
 		if v.waitsFor != notWaiting {
 			if !d.wait(ctx, v.waitsFor, err, v.delay) {
@@ -134,13 +124,13 @@ func (d *delivery) retryOrPoison(ctx context.Context) (_ []*message.Message, isD
 			}
 			continue
 		}
-		fields := t.logFailure(err)
-		isRetryUseless := v.isPermanent || t.number > 1 && d.burst.includes(v)
-		mayRetry := !isRetryUseless && t.number < d.Attempts
+		fields := d.logFailure(t, err)
+		isRetryUseless := v.isPermanent || t.Number > 1 && d.burst.includes(v)
+		mayRetry := !isRetryUseless && t.Number < d.Attempts
 		if mayRetry && d.pause(ctx, max(counted.next(), v.delay), beforeRetry) {
 			continue
 		}
-		if !v.isPermanent && (isBeingStopped(ctx) || d.wasCutShort(ctx)) {
+		if !v.isPermanent && (plain.IsBeingStopped(ctx) || d.wasCutShort(ctx)) {
 			return nil, false
 		}
 		d.burst.noteLastFailure(v, true)
@@ -158,8 +148,8 @@ func (d *delivery) wasCutShort(ctx context.Context) bool {
 
 // logMissingParent writes one line a minute for a handler's free retries, of which a healthy backlog can have thousands.
 func (d *delivery) logMissingParent(err error) {
-	if d.missingParents.Allow(d.handler) {
-		d.Logger.Error("Parent row is missing, and the message is retried", text.Loggable(err), d.fields())
+	if d.missingParents.Allow(d.Handler) {
+		d.Logger.Error("Parent row is missing, and the message is retried", text.Loggable(err), d.Fields())
 	}
 }
 
@@ -167,7 +157,7 @@ func (d *delivery) logMissingParent(err error) {
 // command that settles it.
 func (d *delivery) withUnknownCalls(err error) error {
 	const command = "held effects settle"
-	for _, key := range d.unknownCalls.Keys() {
+	for _, key := range d.UnknownCalls.Keys() {
 		if says := err.Error(); !strings.Contains(says, key) || !strings.Contains(says, command) {
 			err = fmt.Errorf("%w; nobody knows whether the ledger's call took place: ask the provider, and run %s %s", err, command, key)
 		}
@@ -178,7 +168,7 @@ func (d *delivery) withUnknownCalls(err error) error {
 // poison publishes the dead letter, and reports whether it is stored. It keeps trying until the delivery ends.
 func (d *delivery) poison(ctx context.Context, cause error, fields watermill.LogFields) (isStored bool) {
 	d.place.Leave() // No attempt follows, and the publish can block.
-	if d.arrived.Metadata[envelope.PoisonedHandler] == d.handler {
+	if d.Arrived.Metadata[envelope.PoisonedHandler] == d.Handler {
 		// This handler has poisoned the message before. Slow that loop down: a Requeuer, or a queue that is bound to both
 		// topics, returns each dead letter unrepaired.
 		d.pause(ctx, longestWait, beforeDeadLetter)
@@ -186,7 +176,7 @@ func (d *delivery) poison(ctx context.Context, cause error, fields watermill.Log
 	// An earlier middleware may abandon this call and nack. The broker must not count that nack.
 	prefetch.Keep(ctx)
 	d.setWaiting(waitPoisonQueue) // The publish can block, so report a wait already.
-	for reason := asReason(cause, false).Error(); ; reason = text.Cut(reason) {
+	for reason := plain.AsReason(cause, false).Error(); ; reason = text.Cut(reason) {
 		err := d.storeDeadLetter(ctx, reason)
 		if err == nil {
 			break
@@ -199,7 +189,7 @@ func (d *delivery) poison(ctx context.Context, cause error, fields watermill.Log
 	d.watcher().Poisoned(cause)
 	topic := d.PoisonQueue.Topic
 	for _, observer := range d.Observers {
-		d.callObserver(func() { observer.Poisoned(d.arrived.Context(), topic, cause) })
+		d.callObserver(func() { observer.Poisoned(d.Arrived.Context(), topic, cause) })
 	}
 	d.Logger.Error("Message poisoned", text.Loggable(cause), fields.Add(watermill.LogFields{"poison_topic": topic}))
 	return true
@@ -214,7 +204,7 @@ func (d *delivery) storeDeadLetter(ctx context.Context, reason string) (err erro
 		defer func() { d.letterTurns <- struct{}{} }()
 	} else if !executor.TimedOut(ctx) {
 		// A message whose time has run out goes on without a turn, since it would miss its ack deadline and run again.
-		return interrupted(ctx)
+		return plain.Interrupted(ctx)
 	}
 	prefetch.SetWaiting(ctx, true)
 	defer prefetch.SetWaiting(ctx, false)
@@ -232,6 +222,17 @@ func (d *delivery) storeDeadLetter(ctx context.Context, reason string) (err erro
 	return d.PoisonQueue.store(d.withOrder(), reason)
 }
 
+// withOrder returns the message from which the dead letter is made.
+func (d *delivery) withOrder() *message.Message {
+	if d.AnyOrder || d.TakesAnyOrder() {
+		return d.Arrived
+	}
+	origin, marked := envelope.OriginFrom(d.Arrived.Context()), envelope.Clone(d.Arrived)
+	origin.NeedsOrder = true
+	marked.SetContext(origin.Context(d.Arrived.Context()))
+	return marked
+}
+
 // takeLetterTurn waits until the handler publishes fewer than maxDeadLetters, and reports false if ctx or the delivery
 // ends first.
 func (d *delivery) takeLetterTurn(ctx context.Context) bool {
@@ -240,7 +241,7 @@ func (d *delivery) takeLetterTurn(ctx context.Context) bool {
 		// A free turn is taken even if the delivery is ending.
 		return true
 	default:
-		return await[struct{}](ctx, nil, d.letterTurns)
+		return plain.Await[struct{}](ctx, nil, d.letterTurns)
 	}
 }
 
@@ -250,22 +251,10 @@ func (d *delivery) callObserver(call func()) {
 	var err error
 	defer func() {
 		if panicked, ok := errors.AsType[executor.Panic](err); ok {
-			fields := d.fields().Add(watermill.LogFields{"stack": string(panicked.PanicStack())})
+			fields := d.Fields().Add(watermill.LogFields{"stack": string(panicked.PanicStack())})
 			d.Logger.Error("FailureObserver panicked", text.Loggable(err), fields)
 		}
 	}()
 	defer d.Recover(&err)
 	call()
-}
-
-// entity returns "" if nobody has read the message's entity, and it has no partition key.
-func (d *delivery) entity() string {
-	return cmp.Or(*cmp.Or(d.readEntity.Load(), new("")), d.place.Entity(), d.arrived.Metadata[envelope.PartitionKey])
-}
-
-func (d *delivery) fields() watermill.LogFields {
-	return watermill.LogFields{
-		"handler": d.handler, "topic": message.SubscribeTopicFromCtx(d.arrived.Context()),
-		"message_uuid": text.ID(d.arrived.UUID), "entity": text.ID(d.entity()), "key": text.ID(*cmp.Or(d.readKey.Load(), new(""))),
-	}
 }

@@ -1,4 +1,4 @@
-package plain
+package transact
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text/quiet"
 )
@@ -47,8 +48,8 @@ func (g *renameCheck) pass(ctx context.Context, store *core.Store, handler strin
 // checkHistory returns an error unless the store has the keys and versions of the handler's earlier events under its name.
 func (h *handler) checkHistory(ctx context.Context) error {
 	var poison core.PoisonQueue
-	if t := tryOf(ctx); t != nil {
-		poison = core.PoisonQueue{Topic: t.PoisonQueue.Topic, Group: t.PoisonQueue.Group}
+	if t := plain.TryOf(ctx); t != nil {
+		poison = t.Chain.PoisonQueue
 	}
 	var problem string
 	err := h.renames.pass(ctx, h.Policy.Store, h.executor.Route.Handler)
@@ -57,11 +58,11 @@ func (h *handler) checkHistory(ctx context.Context) error {
 	}
 	switch {
 	case err != nil && ctx.Err() != nil:
-		return interrupted(ctx)
+		return plain.Interrupted(ctx)
 	case err != nil:
-		return &blamelessError{error: err}
+		return plain.Blameless(err)
 	case problem != "":
-		return h.refuse(problem)
+		return h.Refuse(problem)
 	}
 	return nil
 }
@@ -79,7 +80,7 @@ func (h *handler) check(ctx context.Context) {
 	store, name := h.Policy.Store, h.executor.Route.Handler
 	store.Retention().AddPlainHandler(name)
 	for _, warning := range store.WarningsToLog() {
-		h.warn("", warning)
+		h.Warn("", warning)
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
@@ -91,7 +92,7 @@ func (h *handler) check(ctx context.Context) {
 		h.executor.LogWarning(warnHeld)
 	}
 	if h.checks.cleaning.Allow("") && store.Retention().IsNeglected(ctx, name) {
-		h.failures.warn(warnNoCleaning)
+		h.failures.Warn(warnNoCleaning)
 	}
 }
 

@@ -1,7 +1,6 @@
-package plain
+package failure
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"regexp"
@@ -9,12 +8,12 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/envelope"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 )
 
-// PoisonQueue is where a [FailureHandling] stores dead letters.
+// PoisonQueue is where a [Handling] stores dead letters.
 type PoisonQueue struct {
 	Topic     string
 	Group     string // The consumer group that owns the queue, if that is known.
@@ -50,7 +49,7 @@ func (q *PoisonQueue) store(msg *message.Message, reason string) error {
 	if q.isTooLarge(err) {
 		remedy = "if the dead letter is too large, raise the size limits of the poison topic and its publisher"
 	}
-	if !q.Traits.DropsUnrouted && !isBeingStopped(msg.Context()) {
+	if !q.Traits.DropsUnrouted && !plain.IsBeingStopped(msg.Context()) {
 		err = errors.Join(err, q.Create()) // If the queue was missing, the next publish finds it.
 	}
 	return fmt.Errorf("cannot publish message to poison queue %q (%s): %w", q.Topic, remedy, err)
@@ -77,15 +76,4 @@ func (q *PoisonQueue) deadLetter(msg *message.Message, reason string) *message.M
 		}
 	}
 	return letter
-}
-
-const problemPoisonReader = "the handler reads the poison topic behind this library's middlewares, which drop an event's " +
-	"second dead letter as a duplicate or as stale, and let one without a key or an entity wait for ever: " +
-	"pass its name to middleware.ExceptHandlers for each of them; if you intend this, list it and every other protected " +
-	"handler in middleware.Handlers"
-
-// readsPoisonTopic reports whether the handler reads the poison topic behind this middleware, although the option Handlers
-// does not name it, which would show intent.
-func (c *Common) readsPoisonTopic(ctx context.Context) bool {
-	return len(c.Handlers) == 0 && executor.ReadsPoisonTopic(ctx)
 }

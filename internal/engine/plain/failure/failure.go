@@ -1,4 +1,4 @@
-package plain
+package failure
 
 import (
 	"context"
@@ -8,12 +8,13 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain/foreign"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -22,7 +23,7 @@ import (
 
 const (
 	problemNotFirst = "it runs inside a transaction, or while NewPartitioning has locked an entity: " +
-		"add it before this library's other middlewares" + hintOrderOfCalls
+		"add it before this library's other middlewares" + plain.HintOrderOfCalls
 	warnPluginHolds = "NewFailureHandling has no effect, because the plugin retries and holds this handler's messages: " +
 		"pass its name to middleware.ExceptHandlers"
 	warnLeftover = "NewFailureHandling replaces Watermill's %s, which would multiply attempts or poison healthy " +
@@ -43,36 +44,15 @@ const (
 	amqpRefusalPause = 20 * time.Minute
 )
 
-// FailureObserver is the part of middleware.FailureObserver that this package calls while it handles a message.
-type FailureObserver interface {
-	Poisoned(ctx context.Context, poisonTopic string, err error)
-	Waits(ctx context.Context, reason string) (ended func())
-}
-
-// LoadObserver is a [FailureObserver] that also reads the load of each handler's subscription, as package telemetry does.
-type LoadObserver interface {
-	WatchLoad(handler string, read func() (prefetch.Load, bool))
-}
-
-// SubscriptionObserver is an observer that also reads the problems of subscriptions, even before their first message.
-type SubscriptionObserver interface {
-	WatchSubscriptions(subscriptions *prefetch.Subscriptions)
-}
-
-// DeadLetterObserver is an observer that also reports what waits in the poison queue, as the subscriber counts it.
-type DeadLetterObserver interface {
-	WatchDeadLetters(subscriptions *prefetch.Subscriptions, poisonTopic string, logger watermill.LoggerAdapter)
-}
-
-// FailureHandling is the middleware of NewFailureHandling. It keeps a message until the message has succeeded or is in
+// Handling is the middleware of NewFailureHandling. It keeps a message until the message has succeeded or is in
 // the poison queue, and returns an error only if the delivery ends first. It is safe for concurrent use once its fields
 // are set.
-type FailureHandling struct {
-	Common
+type Handling struct {
+	plain.Common
 
 	Store       *core.Store // It may be nil.
 	PoisonQueue PoisonQueue
-	Observers   []FailureObserver
+	Observers   []plain.FailureObserver
 
 	Attempts int
 	Backoff  time.Duration // before the second attempt
@@ -88,35 +68,28 @@ type FailureHandling struct {
 
 	waits          waitList
 	missingParents quiet.Rate  // Limits how often each handler logs "Parent row is missing".
-	sawOpenBreaker atomic.Bool // See [try.hasMetOpenBreaker].
+	sawOpenBreaker atomic.Bool // See [delivery.hasMetOpenBreaker].
 }
 
-// supervised is one handler's chain of middlewares under a [FailureHandling].
+// supervised is one handler's chain of middlewares under a [Handling].
 type supervised struct {
-	*FailureHandling
+	*Handling
 	next message.HandlerFunc
 
-	handlerOrder
-	burst burst
-
-	firstMessage   sync.Once
-	hasTransaction atomic.Bool // One of its messages has reached deduplication or stale rejection.
-
-	// dropsRetries says that Watermill's Deduplicator runs within the attempts, which are refused from then on.
-	// isAfterDeduplicator says that it runs before them, and is set at the first message.
-	dropsRetries        atomic.Bool
-	isAfterDeduplicator bool
-
-	// maxTransactions is the store's limit on open transactions. It is 0 until a transaction begins under the option
-	// Concurrency.
-	maxTransactions atomic.Int64
+	chain        plain.Chain
+	burst        burst
+	firstMessage sync.Once
 
 	letterTurns chan struct{} // It has a value for each further dead letter that may be published now.
 }
 
 // Middleware is a [message.HandlerMiddleware].
-func (f *FailureHandling) Middleware(next message.HandlerFunc) message.HandlerFunc {
-	s := &supervised{FailureHandling: f, next: next, letterTurns: make(chan struct{}, maxDeadLetters)}
+func (f *Handling) Middleware(next message.HandlerFunc) message.HandlerFunc {
+	s := &supervised{Handling: f, next: next, letterTurns: make(chan struct{}, maxDeadLetters)}
+	s.chain = plain.Chain{
+		PoisonQueue: core.PoisonQueue{Topic: f.PoisonQueue.Topic, Group: f.PoisonQueue.Group},
+		HasStore:    f.Store != nil, Attempts: f.Attempts, WarnOfLeftovers: f.warnOfLeftovers,
+	}
 	for range maxDeadLetters {
 		s.letterTurns <- struct{}{}
 	}
@@ -129,24 +102,24 @@ func (s *supervised) handleDelivery(msg *message.Message) ([]*message.Message, e
 	if message.SubscribeTopicFromCtx(ctx) == s.PoisonQueue.Topic {
 		msg.SetContext(context.WithValue(ctx, executor.PoisonReaderKey{}, handler))
 	}
-	switch outer := tryOf(ctx); {
-	case !s.selects(handler):
+	switch outer := plain.TryOf(ctx); {
+	case !s.Selects(handler):
 		outputs, err := s.next(msg)
-		if isNacked := err != nil && outer == nil && !hasPlugin; isNacked && s.mayDropNacked(ctx) && !isBeingStopped(ctx) {
-			s.warn(handler, warnExceptedNack)
+		if isNacked := err != nil && outer == nil && !hasPlugin; isNacked && s.mayDropNacked(ctx) && !plain.IsBeingStopped(ctx) {
+			s.Warn(handler, warnExceptedNack)
 		}
 		return outputs, err
 	case routerbind.IsClosedChannelNotice(msg):
-		return nil, interrupted(ctx)
-	case outer != nil && outer.arrived.UUID == msg.UUID:
-		return nil, s.refuseMessage(msg, problemAddedTwice)
-	case enclosingCall(msg) != nil, enclosingLane(msg) != nil, hasPlugin && ctx.Value(sqldb.TxKey{}) != nil:
+		return nil, plain.Interrupted(ctx)
+	case outer != nil && outer.Arrived.UUID == msg.UUID:
+		return nil, s.refuseMessage(msg, plain.ProblemAddedTwice)
+	case plain.IsInTransaction(msg), plain.EnclosingLane(msg) != nil, hasPlugin && ctx.Value(sqldb.TxKey{}) != nil:
 		return nil, s.refuseMessage(msg, problemNotFirst)
 	case hasPlugin:
-		s.warn(handler, warnPluginHolds)
+		s.Warn(handler, warnPluginHolds)
 		return s.next(msg)
 	case async.IsClosed(msg.Acked()):
-		s.warn(handler, problemAcked)
+		s.Warn(handler, plain.ProblemAcked)
 		return s.next(msg)
 	}
 	async.GrowStack() // The Router starts a goroutine for each message, and the later middlewares would outgrow its stack.
@@ -155,38 +128,39 @@ func (s *supervised) handleDelivery(msg *message.Message) ([]*message.Message, e
 		s.checkSetUp(ctx, handler)
 		s.reportLoad(handler, place)
 	})
-	outputs, err := (&delivery{supervised: s, arrived: msg, handler: handler, pacer: pacer{place: place}}).runWithinDeadline()
+	d := &delivery{supervised: s, Chain: &s.chain, Arrived: msg, Handler: handler, Place: place, pacer: pacer{place: place}}
+	outputs, err := d.runWithinDeadline()
 	if len(outputs) > 0 && s.mayDropNacked(ctx) {
-		s.warn(handler, warnOutputNack)
+		s.Warn(handler, warnOutputNack)
 	}
 	return outputs, err
 }
 
 func (s *supervised) checkSetUp(ctx context.Context, handler string) {
-	earlier, next := readStack().all, middlewareOf(s.next)
+	earlier, next := foreign.Callers(), foreign.MiddlewareOf(s.next)
 	s.warnOfLeftovers(handler, append(earlier, next))
-	s.isAfterDeduplicator = slices.Contains(earlier, "Deduplicator")
-	s.dropsRetries.Store(next == "Deduplicator")
-	if s.isAfterDeduplicator {
-		s.warn(handler, problemDeduplicator)
+	s.chain.IsAfterDeduplicator = slices.Contains(earlier, "Deduplicator")
+	s.chain.DropsRetries.Store(next == "Deduplicator")
+	if s.chain.IsAfterDeduplicator {
+		s.Warn(handler, foreign.ProblemDeduplicator)
 	}
 	if _, hasDeadline := ctx.Deadline(); (hasDeadline || s.Subscriber.AckDeadline > 0) && passesNacksOn(ctx) {
-		s.warn(handler, warnDeadlineNack)
+		s.Warn(handler, warnDeadlineNack)
 	}
 	if routerbind.IsNATSSubscriber(message.SubscriberNameFromCtx(ctx)) && s.Subscriber.AckDeadline == 0 {
-		s.warn(handler, warnNoDeadline)
+		s.Warn(handler, warnNoDeadline)
 	}
 }
 
-func (f *FailureHandling) reportLoad(handler string, place *prefetch.Place) {
+func (f *Handling) reportLoad(handler string, place *prefetch.Place) {
 	for _, observer := range f.Observers {
-		if watcher, ok := observer.(LoadObserver); ok && place != nil {
+		if watcher, ok := observer.(plain.LoadObserver); ok && place != nil {
 			watcher.WatchLoad(handler, place.Load)
 		}
 	}
 }
 
-func (f *FailureHandling) mayDropNacked(ctx context.Context) bool {
+func (f *Handling) mayDropNacked(ctx context.Context) bool {
 	return f.Subscriber.DropsNacked && passesNacksOn(ctx)
 }
 
@@ -194,22 +168,22 @@ func passesNacksOn(ctx context.Context) bool {
 	return message.SubscriberNameFromCtx(ctx) == routerbind.AMQPSubscriber
 }
 
-func (f *FailureHandling) refuseMessage(msg *message.Message, problem string) error {
-	pause := refusalPause
+func (f *Handling) refuseMessage(msg *message.Message, problem string) error {
+	pause := plain.RefusalPause
 	if ctx := msg.Context(); passesNacksOn(ctx) && !executor.PluginProtects(ctx) {
 		pause = amqpRefusalPause
 	}
-	err := f.refuseWithPause(problem, pause)
-	f.finish(msg, err)
+	err := f.RefuseWithPause(problem, pause)
+	f.Finish(msg, err)
 	return err
 }
 
-// warnOfLeftovers warns if the handler still has Watermill's Retry or PoisonQueue. The names are values of
-// [unsafeInside].
-func (f *FailureHandling) warnOfLeftovers(handler string, middlewares []string) {
+// warnOfLeftovers warns if the handler still has Watermill's Retry or PoisonQueue. The names are those of
+// [foreign.Callers].
+func (f *Handling) warnOfLeftovers(handler string, middlewares []string) {
 	for _, name := range middlewares {
 		if name == "Retry" || name == "PoisonQueue" {
-			f.warn(handler, fmt.Sprintf(warnLeftover, name))
+			f.Warn(handler, fmt.Sprintf(warnLeftover, name))
 		}
 	}
 }

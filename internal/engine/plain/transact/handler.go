@@ -1,4 +1,4 @@
-package plain
+package transact
 
 import (
 	"cmp"
@@ -14,6 +14,8 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain/foreign"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -41,7 +43,7 @@ type handler struct {
 	executor *executor.Executor
 	checks   checks
 	renames  renameCheck
-	failures failures
+	failures foreign.Failures
 	workers  *executor.WorkerSample
 	waits    quiet.Rate
 
@@ -70,14 +72,14 @@ func (t *Transactional) newHandler(route routerbind.Route) *handler {
 	h.workers = t.workers.Add(h.executor)
 	// The store gets each warning too, so that "held doctor" learns of it: in this process, or from an outbox's
 	// heartbeats.
-	h.failures.warn = func(warning string) {
+	h.failures.Warn = func(warning string) {
 		h.executor.Warn(warning)
 		forDoctor := "handler " + text.ID(route.Handler) + ": " + warning
-		t.warnings.First(forDoctor) // The periodic check must not log it again.
+		t.Warnings.First(forDoctor) // The periodic check must not log it again.
 		t.Policy.Store.Warn(forDoctor)
 	}
 	for _, warning := range route.Warnings() {
-		h.failures.warn(warning)
+		h.failures.Warn(warning)
 	}
 	if t.Outbox != nil {
 		h.executor.Publisher, _ = outbox.Behind(t.Outbox.Publisher())
@@ -102,7 +104,7 @@ func callNext(msg *message.Message) ([]*message.Message, error) {
 	if c == nil {
 		return nil, errContextLost
 	}
-	tryOf(c).notePassedKey()
+	plain.TryOf(c).NotePassedKey()
 	return c.next(msg)
 }
 
@@ -123,7 +125,7 @@ func (h *handler) callAndStoreOutputs(next message.HandlerFunc) message.HandlerF
 			err = fmt.Errorf("%s: %w", hintHidden, *hidden)
 		}
 		c.userTime.set(ctx, false)
-		noteHandler(ctx, err)
+		plain.NoteHandler(ctx, err)
 		if h.executor.Route.Subscriber == routerbind.HTTPSubscriber {
 			c.httpStatus.Store(new(routerbind.HTTPStatusOf(msg)))
 		}
@@ -131,11 +133,11 @@ func (h *handler) callAndStoreOutputs(next message.HandlerFunc) message.HandlerF
 			return nil, err
 		}
 		if h.Outbox == nil {
-			return nil, h.refuse(problemNoOutbox)
+			return nil, h.Refuse(problemNoOutbox)
 		}
 		h.publisherCheck.Do(func() { h.publisherProblem = h.checkPublisher(c.lane != nil) })
 		if h.publisherProblem != "" {
-			return nil, h.refuse(h.publisherProblem)
+			return nil, h.Refuse(h.publisherProblem)
 		}
 		outputs, err := h.executor.Outputs(c.job, returned, c.stampKey)
 		if err != nil {
@@ -153,43 +155,43 @@ func (h *handler) logStart(c *call) {
 		protection.Guards = append(protection.Guards, executor.StaleRejection)
 	}
 	if c.lane != nil {
-		c.lane.addTo(&protection)
+		c.lane.Owner.AddTo(&protection, c.lane)
 	}
-	h.logProtection(c, protection)
+	h.LogProtection(c, protection)
 }
 
 // stampKey gives an output the partition key of the entity that partitioning or stale rejection has read, if any.
 func (c *call) stampKey(output *message.Message) {
 	source := c.versioned
 	if c.lane != nil {
-		source = &c.lane.entity
+		source = &c.lane.Entity
 	}
 	if source != nil {
-		source.stamp(output, c.job.Message)
+		source.Stamp(output, c.job.Message)
 	}
 }
 
 // handleInTransaction runs next in a transaction. It returns nil if the message may be acked.
 func (h *handler) handleInTransaction(msg *message.Message, next *wrapped) error {
-	if isAcked(msg) {
+	if plain.IsAcked(msg) {
 		return h.rescue(msg, next)
 	}
-	if err := beginAttempt(msg); err != nil {
+	if err := foreign.BeginAttempt(msg); err != nil {
 		return err
 	}
-	ctx, wasLate := msg.Context(), isLate(msg)
-	h.failures.checkCallers(ctx)
+	ctx, wasLate := msg.Context(), plain.IsLate(msg)
+	h.failures.CheckCallers(ctx)
 	async.GrowStack() // The Router starts a goroutine for each message.
-	t := tryOf(ctx)
-	t.fitPlacesTo(h.Policy.Store, h.executor.CheckConcurrency)
+	t := plain.TryOf(ctx)
+	t.FitPlacesTo(h.Policy.Store, h.executor.CheckConcurrency)
 	var result executor.Result
 	err := h.admit(msg)
 	if err == nil {
 		_, result, err = h.executeJob(ctx, msg, next)
 	}
-	err = markLate(err, wasLate)
-	if t.noteTransaction(result.Status, err); err != nil {
-		return h.failures.report(msg, err)
+	err = plain.MarkLate(err, wasLate)
+	if t.NoteTransaction(result.Status, err); err != nil {
+		return h.failures.Report(msg, err)
 	}
 	return nil
 }
@@ -201,17 +203,17 @@ func (h *handler) admit(msg *message.Message) error {
 	// This comes first, because the history would show a second handler in the consumer group as a renamed one.
 	h.workers.Note(msg)
 	if refusal := h.executor.Refused(); refusal != nil {
-		return loggedRefusal(refusal)
+		return plain.LoggedRefusal(refusal)
 	}
 	if err := h.checkHistory(ctx); err != nil {
 		observed, ended := h.Observer.Try(ctx, msg)
-		if !isBeingStopped(ctx) {
+		if !plain.IsBeingStopped(ctx) {
 			executor.NoteWait(observed, msg, err)
 		}
 		ended(executor.Result{Status: executor.Unavailable, Err: err}.Observation())
 		fields := h.executor.Fields(&executor.Input{Message: msg}, nil)
-		if l := enclosingLane(msg); l != nil {
-			fields["entity"] = text.ID(l.entity.id)
+		if l := plain.EnclosingLane(msg); l != nil {
+			fields["entity"] = text.ID(l.Entity.ID)
 		}
 		h.logWait(ctx, err, fields)
 		return err
@@ -222,11 +224,6 @@ func (h *handler) admit(msg *message.Message) error {
 	return nil
 }
 
-// loggedRefusal marks an [executor.Refusal], which the executor has logged.
-func loggedRefusal(err error) error {
-	return &blamelessError{error: err, pause: refusalPause, isLogged: true}
-}
-
 // rescue handles a message that was acked too early, and returns a refusal of that set-up. The broker will not redeliver
 // the message, so it gets one attempt, and is stored as a held message if that fails. The attempt ignores cancellation,
 // because a subscriber cancels an acked message's context.
@@ -234,14 +231,14 @@ func (h *handler) rescue(msg *message.Message, next *wrapped) error {
 	ctx, started := context.WithoutCancel(msg.Context()), time.Now()
 	job, result, err := h.executeJob(ctx, msg, next)
 	if schema.NeedFirstStep(h.Policy.Store.Database()) != nil {
-		return errors.Join(h.refuse(problemAcked+"; with deduplicator.MinimalTables, each message that fails is lost too"), err)
+		return errors.Join(h.Refuse(plain.ProblemAcked+"; with deduplicator.MinimalTables, each message that fails is lost too"), err)
 	}
 	if err != nil {
 		failure := cmp.Or(result.Failure, executor.MiddlewareFailure(err))
 		hold := executor.Hold{Input: job.Input, Job: job, Failure: failure, Attempts: 1, Started: started}
 		err = errors.Join(err, h.executor.HoldForPlugin(ctx, hold))
 	}
-	return errors.Join(h.refuse(problemAcked), err)
+	return errors.Join(h.Refuse(plain.ProblemAcked), err)
 }
 
 // executeJob executes the message, and tells the observer what became of it. The message stays unchanged, and its
@@ -250,7 +247,7 @@ func (h *handler) executeJob(
 	ctx context.Context, msg *message.Message, next *wrapped,
 ) (job *executor.Job, result executor.Result, err error) {
 	ctx, ended := h.Observer.Try(ctx, msg)
-	c := &call{Context: ctx, handler: h, identity: identityOf(msg), next: next.work, lane: enclosingLane(msg)}
+	c := &call{Context: ctx, handler: h, identity: plain.IdentityOf(msg), next: next.work, lane: plain.EnclosingLane(msg)}
 	c.userTime.created = time.Now()
 	defer func() {
 		c.ended.Store(true)
@@ -262,15 +259,15 @@ func (h *handler) executeJob(
 		c.job = h.executor.NewVersionJob(c, msg, nil)
 	}
 	if c.lane != nil {
-		c.job.NameEntity(&c.lane.entity.id)
-		h.executor.BindEntity(c.job, c.lane.entity.id)
+		c.job.NameEntity(&c.lane.Entity.ID)
+		h.executor.BindEntity(c.job, c.lane.Entity.ID)
 	}
-	if t := tryOf(c); t != nil {
-		c.job.LockWait = &t.lockWait
+	if t := plain.TryOf(c); t != nil {
+		c.job.LockWait = &t.LockWait
 	}
-	if stale := next.follower; stale != nil && stale.covers(c.identity.handler) {
+	if stale := next.follower; stale != nil && stale.Covers(c.identity.Handler) {
 		c.userTime.set(c, true)
-		h.executor.ClaimVersionFor(stale.handlers.get(h.executor.Route, stale.newHandler).executor, c.job)
+		h.executor.ClaimVersionFor(stale.handlers.Get(h.executor.Route, stale.newHandler).executor, c.job)
 		c.userTime.set(c, false)
 	}
 	result = h.executor.Execute(c, []*executor.Job{c.job}, new(scheduler.Stats))[0]
@@ -290,21 +287,21 @@ func (h *handler) errorFor(c *call, result executor.Result) (err error) {
 	case result.Status.IsDurable():
 		return nil
 	case result.Status == executor.Unavailable && executor.Wraps[executor.Refusal](result.Err):
-		err = loggedRefusal(result.Err)
+		err = plain.LoggedRefusal(result.Err)
 	case result.Status == executor.Unavailable && errors.Is(result.Err, core.ErrUnavailable):
-		err = &blamelessError{error: result.Err}
+		err = plain.Blameless(result.Err)
 	case result.Status == executor.Unavailable:
-		err = &blamelessError{error: fmt.Errorf("%w: %w", core.ErrUnavailable, result.Err)}
+		err = plain.Blameless(fmt.Errorf("%w: %w", core.ErrUnavailable, result.Err))
 	case result.Status == executor.Interrupted:
-		err = interrupted(c)
+		err = plain.Interrupted(c)
 	case result.Failure.Retry.TimedOut:
 		err = h.timeoutError(c)
 	case result.Failure.EndedTransaction():
 		// The handler has ended the transaction itself. Blame the message even during a shutdown, because its redelivery
 		// would be dropped as a duplicate.
-		err = errorOf(result.Failure)
+		err = plain.ErrorOf(result.Failure)
 	default:
-		err = blame(c, errorOf(result.Failure))
+		err = plain.Blame(c, plain.ErrorOf(result.Failure))
 	}
 	h.logError(c, result, err)
 	return err
@@ -313,9 +310,9 @@ func (h *handler) errorFor(c *call, result executor.Result) (err error) {
 // logError logs each failed attempt, because the Router logs nothing about a message that a PoisonQueue takes.
 func (h *handler) logError(c *call, result executor.Result, err error) {
 	fields, line := h.executor.Fields(c.job.Input, c.job), "Message failed"
-	if t := tryOf(c); t != nil {
-		t.noteEntity(c.job.LoggedEntity())
-		t.readKey.Store(new(c.job.Key()))
+	if t := plain.TryOf(c); t != nil {
+		t.NoteEntity(c.job.LoggedEntity())
+		t.NoteKey(c.job.Key())
 	}
 	panicked, hasPanicked := errors.AsType[executor.Panic](err)
 	switch {
@@ -323,23 +320,23 @@ func (h *handler) logError(c *call, result executor.Result, err error) {
 		line, fields["stack"] = "Handler panicked", string(panicked.PanicStack())
 	case result.Failure != nil && result.Failure.EndedTransaction():
 		line = "Handler's effect may be incomplete"
-	case !IsPoison(err):
+	case !plain.IsPoison(err):
 		h.logWait(c, err, fields)
 		return
-	case tryOf(c).getsFreeRetry(err):
-		// The FailureHandling logs free retries itself.
+	case plain.TryOf(c).GetsFreeRetry(err):
+		// Failure handling logs free retries itself.
 		return
 	}
 	fields["reason"], _ = observation(c, result, err)
-	fields["attempt"] = h.failures.count(c.job.Message, 1).attempts
-	tryOf(c).noteLogged(fields)
+	fields["attempt"] = h.failures.Count(c.job.Message, 1).Attempts
+	plain.TryOf(c).NoteLogged(fields)
 	h.Logger.Error(line, text.Loggable(err), fields)
 }
 
 // logWait logs an error that is no message's fault, once a minute. A shutdown is no error, and a refusal has its own line.
-// A [FailureHandling] logs its waits itself.
+// Failure handling logs its waits itself.
 func (h *handler) logWait(ctx context.Context, err error, fields watermill.LogFields) {
-	if tryOf(ctx) == nil && !isBeingStopped(ctx) && !errors.Is(err, core.ErrInvalidOption) && h.waits.Allow("") {
+	if plain.TryOf(ctx) == nil && !plain.IsBeingStopped(ctx) && !errors.Is(err, core.ErrInvalidOption) && h.waits.Allow("") {
 		executor.LogWait(h.Logger, executor.SourceOf(err), err, fields)
 	}
 }
@@ -347,11 +344,11 @@ func (h *handler) logWait(ctx context.Context, err error, fields watermill.LogFi
 // observation is [executor.Result.Observation] with two more sources of a failure's reason: a stale rejection that has
 // joined the transaction, and a ledger call whose outcome is unknown after the message's last attempt.
 func observation(ctx context.Context, result executor.Result, err error) (outcome string, _ error) {
-	if result.Status == executor.Failed && tryOf(ctx).leavesUnknownCall(err) {
+	if result.Status == executor.Failed && plain.TryOf(ctx).LeavesUnknownCall(err) {
 		return string(heldstore.Unknown), err
 	}
-	if permanent, ok := errors.AsType[*permanentError](err); ok && result.Status == executor.Failed {
-		return string(permanent.reason), err
+	if reason, ok := plain.PermanentReason(err); ok && result.Status == executor.Failed {
+		return string(reason), err
 	}
 	return result.Observation()
 }

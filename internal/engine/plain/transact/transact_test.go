@@ -1,4 +1,4 @@
-package plain_test
+package transact_test
 
 import (
 	"fmt"

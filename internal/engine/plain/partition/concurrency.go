@@ -1,4 +1,4 @@
-package plain
+package partition
 
 import (
 	"context"
@@ -7,11 +7,10 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
-	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
-	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
 
 const (
@@ -33,7 +32,7 @@ const (
 
 // askForConcurrency tells the handler's subscription about the option Concurrency. It reports false if the option is
 // not set or cannot work. The try may be nil.
-func (p *Partitioning) askForConcurrency(ctx context.Context, t *try, lanes *handlerLanes) bool {
+func (p *Partitioning) askForConcurrency(ctx context.Context, t *plain.Try, lanes *handlerLanes) bool {
 	if p.Concurrency == 0 {
 		return false
 	}
@@ -41,14 +40,14 @@ func (p *Partitioning) askForConcurrency(ctx context.Context, t *try, lanes *han
 	case routerbind.IsGoChannel(message.SubscriberNameFromCtx(ctx)):
 		// GoChannel delivers concurrently by itself, so it needs no warning.
 	case t == nil:
-		lanes.failures.warn(warnNoConcurrency + obstacleNoFailureHandling)
-	case t.place == nil:
-		lanes.failures.warn(warnNoConcurrency + obstacleSubscriber)
-	case t.place.Limits.Obstacle != "":
-		lanes.failures.warn(warnNoConcurrency + t.place.Limits.Obstacle)
+		lanes.failures.Warn(warnNoConcurrency + obstacleNoFailureHandling)
+	case t.Place == nil:
+		lanes.failures.Warn(warnNoConcurrency + obstacleSubscriber)
+	case t.Place.Limits.Obstacle != "":
+		lanes.failures.Warn(warnNoConcurrency + t.Place.Limits.Obstacle)
 	default:
-		t.place.Ask(&lanes.concurrency)
-		t.isConcurrent.Store(true)
+		t.Place.Ask(&lanes.concurrency)
+		t.IsConcurrent.Store(true)
 		return true
 	}
 	return false
@@ -60,40 +59,6 @@ func (p *Partitioning) askForConcurrency(ctx context.Context, t *try, lanes *han
 func isOrderedBy(keys []string, entity string) bool {
 	return len(keys) == 0 || slices.Contains(keys, entity) ||
 		slices.Contains(keys, executor.PartitionKeyOf(entity)) || slices.Contains(keys, prefetch.OrderKey([]byte(entity)))
-}
-
-// fitPlacesTo gives the handler no more places than its store has transactions. Further attempts would use up their
-// timeouts while they wait for one. A nil try ignores it.
-func (t *try) fitPlacesTo(store *core.Store, check func(wanted int)) {
-	if t == nil || !t.isConcurrent.Load() {
-		return
-	}
-	limit := store.MaxTransactions()
-	wanted := t.place.Cap(limit)
-	isNew := t.maxTransactions.Swap(int64(limit)) != int64(limit)
-	if isNew && store.Database().Dialect != sqldb.SQLite {
-		check(wanted)
-	}
-}
-
-// isCompleted reports whether a successful attempt counts towards a permit, which it does if it has run the handler
-// under Concurrency. A duplicate, a stale event or a message that was filtered before the transaction does not show that
-// the handler's dependencies work.
-func (t *try) isCompleted() bool {
-	return t.isConcurrent.Load() && (t.isProcessed.Load() || t.maxTransactions.Load() == 0)
-}
-
-// noteUnguarded records that an attempt has succeeded without deduplication or stale rejection. isCertain says that the
-// handler has neither; otherwise a filter may have dropped the message before it reached them. A nil try ignores the
-// call.
-func (t *try) noteUnguarded(isCertain bool) {
-	switch {
-	case t == nil:
-	case isCertain, t.Store == nil:
-		t.place.NoteGuard(prefetch.GuardAbsent)
-	default:
-		t.place.NoteGuard(prefetch.GuardUnseen)
-	}
 }
 
 // entityLocks has a lock for each entity that is in use. The subscriber keeps a shard's events of one entity apart, but not

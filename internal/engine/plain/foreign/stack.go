@@ -1,4 +1,4 @@
-package plain
+package foreign
 
 import (
 	"context"
@@ -12,10 +12,14 @@ import (
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 )
 
 // maxFrames bounds the search of a handler's stack.
 const maxFrames = 256
+
+const problemInside = "Watermill's %s would run inside the transaction, where it can commit half an effect or two: " +
+	"add it first, or use NewFailureHandling for retries and a poison queue" + plain.HintOrderOfCalls
 
 // unsafeInside lists Watermill's middlewares that are unsafe inside a transaction, because they repeat a call or hide
 // its failure. They are recognized by source file, because a closure's name depends on where it was inlined.
@@ -35,56 +39,58 @@ func middlewareIn(path string) string {
 	return ""
 }
 
-// middlewareOf returns the name of the [unsafeInside] middleware that has made handler, or "".
-func middlewareOf(handler message.HandlerFunc) string {
-	function := runtime.FuncForPC(codeOf(handler))
+// MiddlewareOf returns the name of the [unsafeInside] middleware that has made handler, or "".
+func MiddlewareOf(handler message.HandlerFunc) string {
+	function := runtime.FuncForPC(CodeOf(handler))
 	if function == nil {
 		return ""
 	}
-	path, _ := function.FileLine(codeOf(handler))
+	path, _ := function.FileLine(CodeOf(handler))
 	return middlewareIn(path)
 }
 
-func codeOf(handler message.HandlerFunc) uintptr { return reflect.ValueOf(handler).Pointer() }
+// CodeOf returns the address of the code of handler.
+func CodeOf(handler message.HandlerFunc) uintptr { return reflect.ValueOf(handler).Pointer() }
 
-// inside is the part of a handler's chain that runs within the transaction. Only its first function can be seen in
+// Inside is the part of a handler's chain that runs within the transaction. Only its first function can be seen in
 // advance. The others are on the stack when the handler first asks for its transaction.
-type inside struct {
-	*Common
-	next message.HandlerFunc
+type Inside struct {
+	*plain.Common
+	Next message.HandlerFunc
 
 	// problem says why the chain is unsafe. It is nil while the chain is not known, and "" if the chain is safe.
 	problem atomic.Pointer[string]
 }
 
-func newInside(common *Common, next message.HandlerFunc) *inside {
-	in := &inside{Common: common, next: next}
-	if culprit := middlewareOf(next); culprit != "" {
+// NewInside returns the chain that begins with next, for the middleware that common describes.
+func NewInside(common *plain.Common, next message.HandlerFunc) *Inside {
+	in := &Inside{Common: common, Next: next}
+	if culprit := MiddlewareOf(next); culprit != "" {
 		in.problem.Store(new(fmt.Sprintf(problemInside, culprit)))
 	}
 	return in
 }
 
-// refusal returns an error if the chain is known to be unsafe.
-func (in *inside) refusal() error {
+// Refusal returns an error if the chain is known to be unsafe.
+func (in *Inside) Refusal() error {
 	if problem := in.problem.Load(); problem != nil && *problem != "" {
-		return in.refuse(*problem)
+		return in.Refuse(*problem)
 	}
 	return nil
 }
 
-// callInnerChain runs the middlewares and the handler inside the transaction. If a middleware turns out to be unsafe, it
+// CallInnerChain runs the middlewares and the handler inside the transaction. If a middleware turns out to be unsafe, it
 // returns a refusal, which rolls the attempt back. [readStack] recognizes this method by its name.
-func (in *inside) callInnerChain(msg *message.Message) ([]*message.Message, error) {
+func (in *Inside) CallInnerChain(msg *message.Message) ([]*message.Message, error) {
 	if in.problem.Load() == nil {
 		msg.SetContext(&stackReader{Context: msg.Context(), inside: in})
 	}
-	outputs, isPoisoned, err := executor.CallAndWatchPoison(in.next, msg)
-	if isPoisoned && in.refusal() == nil {
+	outputs, isPoisoned, err := executor.CallAndWatchPoison(in.Next, msg)
+	if isPoisoned && in.Refusal() == nil {
 		// The stack has not shown this PoisonQueue. The refusal lasts, or each further attempt would add a dead letter.
 		in.problem.Store(new(executor.ProblemPoisonedInside))
 	}
-	if refusal := in.refusal(); refusal != nil {
+	if refusal := in.Refusal(); refusal != nil {
 		return nil, refusal
 	}
 	return outputs, err
@@ -93,7 +99,7 @@ func (in *inside) callInnerChain(msg *message.Message) ([]*message.Message, erro
 // stackReader is a context that searches the caller's stack for unsafe middlewares when it is asked for the transaction.
 type stackReader struct {
 	context.Context //nolint:containedctx // It is a context.
-	inside          *inside
+	inside          *Inside
 }
 
 func (r *stackReader) Value(key any) any {
@@ -111,12 +117,15 @@ func (r *stackReader) Value(key any) any {
 // callers has the middlewares of [unsafeInside] that are on a goroutine's stack, the innermost first.
 type callers struct {
 	all    []string
-	inside []string // The middlewares inside the transaction, which [inside.callInnerChain] has called.
+	inside []string // The middlewares inside the transaction, which [Inside.CallInnerChain] has called.
 
-	// hasTransaction says that [inside.callInnerChain] is on the stack. It is false on another goroutine, such as that of
+	// hasTransaction says that [Inside.CallInnerChain] is on the stack. It is false on another goroutine, such as that of
 	// a handler to which GoChannel has passed the context.
 	hasTransaction bool
 }
+
+// Callers returns the names of the [unsafeInside] middlewares on the caller's stack, the innermost first.
+func Callers() []string { return readStack().all }
 
 func readStack() (found callers) {
 	var counters [maxFrames]uintptr
@@ -124,7 +133,7 @@ func readStack() (found callers) {
 	for more := true; more; {
 		var frame runtime.Frame
 		frame, more = frames.Next()
-		if strings.HasSuffix(frame.Function, "/plain.(*inside).callInnerChain") {
+		if strings.HasSuffix(frame.Function, "/foreign.(*Inside).CallInnerChain") {
 			found.inside, found.hasTransaction = found.all, true
 		} else if name := middlewareIn(frame.File); name != "" {
 			found.all = append(found.all, name)
