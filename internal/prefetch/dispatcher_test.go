@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
 
@@ -80,15 +81,19 @@ func (s *keyedShard) ackAndGetCommitted(offset int) []int {
 func (s *keyedShard) setConcurrency(limit int) { askThrough(s.inFlight[0], limit) }
 
 func askThrough(msg *message.Message, limit int) {
-	prefetch.PlaceOf(msg, false).Ask(&prefetch.Concurrency{Limit: limit, Entity: ordering.FromMetadata("entity")})
+	prefetch.PlaceOf(msg, false).Ask(&prefetch.Concurrency{
+		Limit: limit, Entity: ordering.FromMetadata("entity"), WarnOfNoKey: func() {}, Logger: watermill.NopLogger{},
+	})
 }
 
-func TestParallelRecordsWaitForBothTheirKeysAndCommitInOrder(t *testing.T) {
-	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 8 }, func(t *testing.T, s *keyedShard) {
+func TestConcurrentRecordsWaitForBothTheirKeysAndCommitInOrder(t *testing.T) {
+	onKeyedShard(t, func(*prefetch.Queue[keyed]) {}, func(t *testing.T, s *keyedShard) {
 		s.add(keyed{recordKey: "a", partitionKey: "a"})
 		s.add(keyed{recordKey: "b"})
 		s.add(keyed{recordKey: "a", partitionKey: "b"})
-		require.ElementsMatch(t, []int{0, 1}, s.newlyDelivered())
+		require.Equal(t, []int{0}, s.newlyDelivered())
+		s.setConcurrency(8)
+		require.Equal(t, []int{1}, s.newlyDelivered())
 		require.Empty(t, s.ackAndGetCommitted(1))
 		s.add(keyed{partitionKey: "b"})
 		s.add(keyed{}) // Without a key it runs alone.
@@ -99,22 +104,22 @@ func TestParallelRecordsWaitForBothTheirKeysAndCommitInOrder(t *testing.T) {
 			require.Equal(t, []int{offset}, s.newlyDelivered())
 			require.Equal(t, []int{offset}, s.ackAndGetCommitted(offset))
 		}
-		require.Empty(t, s.freed, "records that overtake count towards the prefetch")
+		require.Equal(t, []int{1}, s.freed, "only a record that overtakes is replaced by a stand-in")
 	})
 }
 
-func TestConcurrencyAdoptsTheMessagesThatParallelHasStarted(t *testing.T) {
-	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 2 }, func(t *testing.T, s *keyedShard) {
+func TestConcurrencyAdoptsTheMessageInFlight(t *testing.T) {
+	onKeyedShard(t, func(*prefetch.Queue[keyed]) {}, func(t *testing.T, s *keyedShard) {
 		for key, entity := range []string{"x", "x", "x", "y", "z"} {
 			s.add(keyed{recordKey: strconv.Itoa(key), entity: entity})
 		}
-		require.ElementsMatch(t, []int{0, 1}, s.newlyDelivered())
+		require.Equal(t, []int{0}, s.newlyDelivered())
 		s.setConcurrency(8)
 		require.ElementsMatch(t, []int{3, 4}, s.newlyDelivered())
-		s.ackAndGetCommitted(1)
+		s.ackAndGetCommitted(3)
 		require.Empty(t, s.newlyDelivered(), "the first event of x is unfinished")
-		require.Equal(t, []int{0, 1}, s.ackAndGetCommitted(0))
-		require.Equal(t, []int{2}, s.newlyDelivered())
+		require.Equal(t, []int{0}, s.ackAndGetCommitted(0))
+		require.Equal(t, []int{1}, s.newlyDelivered())
 	})
 }
 
@@ -159,14 +164,16 @@ func TestNackUnderConcurrencyIsPassedOnOrRedeliveredOrEndsAModifiedQueue(t *test
 }
 
 func TestNewMessageWaitsForTheLatestUnfinishedOneOfItsPartitionKey(t *testing.T) {
-	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 8 }, func(t *testing.T, s *keyedShard) {
+	onKeyedShard(t, func(*prefetch.Queue[keyed]) {}, func(t *testing.T, s *keyedShard) {
 		s.add(keyed{recordKey: "0", partitionKey: "a"})
+		require.Equal(t, []int{0}, s.newlyDelivered())
+		s.setConcurrency(8)
 		for offset := range 3 {
 			s.add(keyed{recordKey: strconv.Itoa(offset + 1), partitionKey: "a"})
-			require.Equal(t, []int{offset}, s.newlyDelivered())
+			require.Empty(t, s.newlyDelivered())
 			s.ackAndGetCommitted(offset)
+			require.Equal(t, []int{offset + 1}, s.newlyDelivered())
 		}
-		require.Equal(t, []int{3}, s.newlyDelivered())
 		s.ackAndGetCommitted(3)
 		s.add(keyed{recordKey: "4", partitionKey: "a"})
 		require.Equal(t, []int{4}, s.newlyDelivered(), "its key has no unfinished message")
@@ -186,48 +193,6 @@ func TestEndedQueueDeliversItsRestAndEndsEachContextAtTheAck(t *testing.T) {
 		}
 		require.True(t, s.hasReturned)
 	})
-}
-
-func TestConcurrencyRepeatsNoMessageThatParallelHasFinished(t *testing.T) {
-	onKeyedShard(t, func(q *prefetch.Queue[keyed]) { q.Parallel = 2 }, func(t *testing.T, s *keyedShard) {
-		s.add(keyed{recordKey: "a", entity: "x"})
-		s.add(keyed{recordKey: "b", entity: "y"})
-		require.ElementsMatch(t, []int{0, 1}, s.newlyDelivered())
-		s.ackAndGetCommitted(1)
-		s.setConcurrency(8)
-		require.Empty(t, s.newlyDelivered())
-		require.Equal(t, []int{0, 1}, s.ackAndGetCommitted(0))
-	})
-}
-
-// The first message is acked while the second is read. The dispatcher then reserves a place, and its select takes either
-// that place or the ack, so only every other run has the request arrive between the reservation and the start.
-func TestConcurrencyCanBeAskedForWhileAPlaceIsReserved(t *testing.T) {
-	t.Parallel()
-	for run := range 24 {
-		t.Run(strconv.Itoa(run), func(t *testing.T) {
-			onKeyedShard(t, func(q *prefetch.Queue[keyed]) {
-				var first *message.Message
-				withPosition := q.Context
-				q.Parallel, q.Advanced = 2, func() { askThrough(first, 8) }
-				q.Context = func(ctx context.Context, k keyed) context.Context {
-					if k.offset == 1 && first == nil {
-						first = <-q.Messages
-						first.Ack()
-						time.Sleep(time.Millisecond)
-					}
-					return withPosition(ctx, k)
-				}
-			}, func(t *testing.T, s *keyedShard) {
-				s.add(keyed{recordKey: "a", entity: "x"})
-				s.add(keyed{recordKey: "b", entity: "y"})
-				time.Sleep(time.Second)
-				require.Equal(t, []int{1}, s.newlyDelivered())
-				require.Equal(t, []int{1}, s.ackAndGetCommitted(1))
-				require.Zero(t, s.PlacesInUse())
-			})
-		})
-	}
 }
 
 func TestQueueWithAnObstacleIgnoresTheConcurrencyOfAnEarlierQueue(t *testing.T) {

@@ -30,7 +30,6 @@ func TestWatermillSubscriberRefusesAnInvalidSetUp(t *testing.T) {
 		"ConsumerGroup":     func(c *config, _ *options) { c.ConsumerGroup = "" },
 		"brokers":           func(c *config, _ *options) { c.Brokers = nil },
 		"Fetch.Min":         func(c *config, _ *options) { c.OverwriteSaramaConfig.Consumer.Fetch.Min = 0 },
-		"Parallel is -1":    func(_ *config, o *options) { o.Parallel = -1 },
 		"PrefetchBytes":     func(_ *config, o *options) { o.PrefetchBytes = -1 },
 		"HandlerTimeout is": func(_ *config, o *options) { o.HandlerTimeout = -time.Second },
 		"CloseTimeout is":   func(_ *config, o *options) { o.CloseTimeout = -time.Second },

@@ -235,39 +235,6 @@ func withPrefetch(n int) setUp {
 	}}
 }
 
-func TestConcurrencyOverridesParallel(t *testing.T) {
-	t.Parallel()
-	for name, parallel := range map[string]int{"lower": 2, "higher": 4 * concurrency} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			svc := newService(t, server{url: kafkaURL(t)}, setUp{})
-			options := kafkashard.WatermillOptions{Parallel: parallel}
-			svc.subscriber = brokers.Open(kafkashard.NewWatermillSubscriber(svc.kafkaConfig(), options, svc.log))(t)
-			meet := svc.blockUntilCallsAtOnce(concurrency)
-			// Parallel applies until the first message has reached the middleware.
-			svc.publish(workload{entities: 1, eventsEach: 1})
-			svc.start(func(msg *message.Message) error {
-				if numberOf(msg) == 0 {
-					return nil
-				}
-				return meet(msg)
-			})
-			svc.awaitAllEffects()
-			svc.publish(workload{entities: 40, eventsEach: 3})
-			svc.awaitAllEffects()
-			svc.requireCallsAtOnce(concurrency)
-			require.Empty(t, svc.log.linesWith("Concurrency"))
-		})
-		t.Run(name+" with a backlog", func(t *testing.T) {
-			t.Parallel()
-			svc := newService(t, server{url: kafkaURL(t)}, setUp{})
-			options := kafkashard.WatermillOptions{Parallel: parallel}
-			svc.subscriber = brokers.Open(kafkashard.NewWatermillSubscriber(svc.kafkaConfig(), options, svc.log))(t)
-			svc.runBacklogWithCallsAtOnce(concurrency)
-		})
-	}
-}
-
 func (s *service) kafkaConfig() kafka.SubscriberConfig {
 	config := kafkashard.SubscriberConfig(strings.Split(services.Value(s.t, services.Kafka), ","), s.setUp.broker.Group)
 	config.InitializeTopicDetails = &sarama.TopicDetail{

@@ -10,6 +10,7 @@ import (
 	"weak"
 
 	"github.com/IBM/sarama"
+	"github.com/ThreeDotsLabs/watermill"
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/require"
@@ -37,9 +38,6 @@ func (o overtaking) start(t testing.TB, topic *stockTopic, hooks ...kgo.Hook) (*
 	own := topic.kafkashardConfig()
 	own.Options = append(own.Options, kgo.WithHooks(hooks...))
 	own.CloseTimeout, topic.options.CloseTimeout = time.Second, time.Second
-	if o.through == "Parallel" {
-		topic.options.Parallel = 16
-	}
 	var sub message.Subscriber = topic.subscriber(t)
 	if o.client == "franz-go" {
 		sub = subscriber(t, own)
@@ -54,9 +52,16 @@ func (o overtaking) start(t testing.TB, topic *stockTopic, hooks ...kgo.Hook) (*
 	require.NoError(t, err)
 	first := receive(t, messages)
 	if o.through == "Concurrency" {
-		prefetch.PlaceOf(first, false).Ask(&prefetch.Concurrency{Limit: 16, Entity: kafkashard.RecordKey})
+		askForConcurrency(first)
 	}
 	return first, messages
+}
+
+// askForConcurrency lets 16 record keys of a subscription run at once, as NewPartitioning does through its first message.
+func askForConcurrency(first *message.Message) {
+	prefetch.PlaceOf(first, false).Ask(&prefetch.Concurrency{
+		Limit: 16, Entity: kafkashard.RecordKey, WarnOfNoKey: func() {}, Logger: watermill.NopLogger{},
+	})
 }
 
 // produceBatched writes records in as few batches as possible.
@@ -135,7 +140,7 @@ func TestOvertakenRecordsLetGoOfTheirFetchAndStayIntact(t *testing.T) {
 
 func TestOvertakersShareACommitIfAutoCommitIsOff(t *testing.T) {
 	t.Parallel()
-	for _, through := range []string{"Concurrency", "Parallel", "plugin"} {
+	for _, through := range []string{"Concurrency", "plugin"} {
 		t.Run(through, func(t *testing.T) {
 			t.Parallel()
 			const count = 200
@@ -170,9 +175,9 @@ func BenchmarkWaitingRecordsHeap(b *testing.B) {
 			records[i] = &kgo.Record{Key: []byte(strconv.Itoa(i % every)), Value: value}
 		}
 		topic.produceBatched(b, codec, records...)
-		for _, setUp := range append(overtakingSetUps, overtaking{"sarama", "Parallel"}) {
+		for _, setUp := range overtakingSetUps {
 			b.Run(name+"/"+setUp.String(), func(b *testing.B) {
-				topic.reading.ConsumerGroup, topic.options.Parallel = unique("group"), 0
+				topic.reading.ConsumerGroup = unique("group")
 				before := heapMiB()
 				_, messages := setUp.start(b, topic)
 				b.ReportMetric(float64(ackAllBut("0", messages)), "overtakers")

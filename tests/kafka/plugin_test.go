@@ -210,7 +210,6 @@ func TestHandlerWithoutConcurrencyStaysSequentialOnAWatermillSubscriber(t *testi
 	t.Parallel()
 	const entities = 20
 	s := serviceWithPartitions(t, 1)
-	s.topic.options.Parallel = 8 // It is not for protected handlers.
 	s.topic.publish(t, history(entities, 1)...)
 	var running, next atomic.Int64
 	var overlapped atomic.Bool

@@ -297,20 +297,21 @@ func TestWatermillSubscriberDeliversOneAtATimeByDefault(t *testing.T) {
 	expectOnly(t, messages, "2")["2"].Ack()
 }
 
-func TestParallelDeliveryKeepsTheOrderOfEachKey(t *testing.T) {
+func TestConcurrentDeliveryKeepsTheOrderOfEachKey(t *testing.T) {
 	t.Parallel()
 	topic := topicWithPartitions(t, 1)
-	topic.options.Parallel = 3
 	records := recordsWithKeys("a", "a", "\xff", "c", "d", "", "e", "f", "g")
 	records[8].Headers = []kgo.RecordHeader{{Key: ordering.PartitionKeyMetadata, Value: []byte("e")}}
 	produce(t, topic.kafkashardConfig(), topic.name, records...)
 	messages := topic.subscribe(t)
 
-	first := expectOnly(t, messages, "1", "3", "4")
-	first["1"].Nack()
+	oldest := expectOnly(t, messages, "1")["1"]
+	askForConcurrency(oldest)
+	first := expectOnly(t, messages, "3", "4", "5")
+	oldest.Nack()
 	expectOnly(t, messages, "1")["1"].Ack()
 	expectOnly(t, messages, "2")["2"].Ack()
-	expectOnly(t, messages, "5")["5"].Ack()
+	first["5"].Ack()
 	first["3"].Ack()
 	expectNothing(t, messages) // A record without a key waits for all earlier ones,
 	first["4"].Ack()
@@ -321,21 +322,22 @@ func TestParallelDeliveryKeepsTheOrderOfEachKey(t *testing.T) {
 	expectOnly(t, messages, "9")["9"].Ack()
 }
 
-func TestParallelDeliveryMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
+func TestConcurrentDeliveryMarksNoOffsetPastAnUnfinishedMessage(t *testing.T) {
 	t.Parallel()
 	topic := topicWithPartitions(t, 1)
-	topic.options.Parallel, topic.options.CloseTimeout = 3, time.Second
+	topic.options.CloseTimeout = time.Second
 	produce(t, topic.kafkashardConfig(), topic.name, recordsWithKeys("a", "b", "c")...)
 	first := topic.subscriber(t)
 	messages, err := first.Subscribe(t.Context(), topic.name)
 	require.NoError(t, err)
-	inFlight := expectOnly(t, messages, "1", "2", "3")
+	oldest := expectOnly(t, messages, "1")["1"]
+	askForConcurrency(oldest)
+	inFlight := expectOnly(t, messages, "2", "3")
 	inFlight["3"].Ack()
-	inFlight["1"].Ack()
+	oldest.Ack()
 	require.NoError(t, first.Close())
 	require.Error(t, inFlight["2"].Context().Err())
 
-	topic.options.Parallel = 0
 	require.Equal(t, []string{"2", "3"}, payloads(take(t, topic.subscribe(t), 2)))
 }
 
