@@ -128,7 +128,9 @@ func (f *Failures) Report(msg *message.Message, err error) error {
 // Count notes that a delivery has failed, and adds to its message's attempts. After MaxFailedDeliveries in a row the
 // deliveries start again at 1, so that a service without a poison queue keeps the backoff of its Retry.
 func (f *Failures) Count(msg *message.Message, attempts int) FailedMessage {
-	msg = delivered(msg)
+	if t := plain.TryOf(msg.Context()); t != nil {
+		msg = t.Arrived // The attempt has only a copy of the subscriber's message.
+	}
 	id := executor.DeliveryID(msg)
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -147,12 +149,4 @@ func (f *Failures) Count(msg *message.Message, attempts int) FailedMessage {
 	failed.nacked, failed.Attempts = msg.Nacked(), failed.Attempts+attempts
 	f.recent[id] = failed
 	return failed
-}
-
-// delivered returns the subscriber's message, of which msg may be a copy.
-func delivered(msg *message.Message) *message.Message {
-	if t := plain.TryOf(msg.Context()); t != nil {
-		return t.Arrived
-	}
-	return msg
 }

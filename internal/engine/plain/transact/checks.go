@@ -28,20 +28,16 @@ const (
 		"an entity's messages over all partitions: pass its config to kafkashard.NewWatermillPublisher"
 )
 
-// renameCheck keeps a handler from running while its rename is unfinished. A middleware cannot fail Run, so its messages
+// checkRename keeps a handler from running while its rename is unfinished. A middleware cannot fail Run, so its messages
 // fail instead. It asks the database before the first message, and then once per [checkInterval].
-type renameCheck struct {
-	openUntil atomic.Pointer[time.Time]
-}
-
-func (g *renameCheck) pass(ctx context.Context, store *core.Store, handler string) error {
-	if until := g.openUntil.Load(); until != nil && time.Until(*until) > 0 {
+func (h *handler) checkRename(ctx context.Context) error {
+	if until := h.checks.admittedUntil.Load(); until != nil && time.Until(*until) > 0 {
 		return nil
 	}
-	if err := store.Admit(ctx, handler); err != nil {
+	if err := h.Policy.Store.Admit(ctx, h.executor.Route.Handler); err != nil {
 		return err
 	}
-	g.openUntil.Store(new(time.Now().Add(checkInterval)))
+	h.checks.admittedUntil.Store(new(time.Now().Add(checkInterval)))
 	return nil
 }
 
@@ -52,7 +48,7 @@ func (h *handler) checkHistory(ctx context.Context) error {
 		poison = t.Chain.PoisonQueue
 	}
 	var problem string
-	err := h.renames.pass(ctx, h.Policy.Store, h.executor.Route.Handler)
+	err := h.checkRename(ctx)
 	if err == nil {
 		problem, err = h.executor.CheckHistory(ctx, h.executor.ReaderOf(ctx, poison))
 	}
@@ -73,6 +69,8 @@ type checks struct {
 	rate     quiet.Rate
 	cleaning quiet.Rate
 	hasHeld  atomic.Bool
+
+	admittedUntil atomic.Pointer[time.Time] // See [handler.checkRename].
 }
 
 // check logs the store's new warnings, and warns when the handler has begun to have held messages, or keeps old keys.

@@ -42,7 +42,6 @@ type handler struct {
 	*Transactional
 	executor *executor.Executor
 	checks   checks
-	renames  renameCheck
 	failures foreign.Failures
 	workers  *executor.WorkerSample
 	waits    quiet.Rate

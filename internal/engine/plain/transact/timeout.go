@@ -4,10 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
-	"sync/atomic"
 	"time"
-
-	"github.com/ThreeDotsLabs/watermill/message"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain/foreign"
@@ -15,30 +12,12 @@ import (
 
 // timeoutError returns the error of a call whose deadline has passed after its transaction reached the user's code.
 func (h *handler) timeoutError(c *call) error {
-	t := timeout{msg: c.job.Message, userTime: &c.userTime, doubts: new(atomic.Int32)}
-	if c.lane != nil && c.lane.Err() != nil {
-		// The deadline was set before the wait for the lane, so that wait has used part of the time.
-		t.waitedBefore = c.lane.Waited
-	}
-	if try := plain.TryOf(c); try != nil {
-		t.doubts = &try.Doubts
-	}
-	if h.isOwnTimeout(t) {
+	if h.isOwnTimeout(c) {
 		const hint = "does a call hang, or does a statement wait for a lock? Or was the database's machine lost?"
 		return plain.Blame(c, fmt.Errorf("middleware: the handler was not done in time: %w; %s", context.Cause(c), hint))
 	}
 	err := fmt.Errorf("middleware: the message has spent its time waiting for the database or its lane: %w", context.Cause(c))
 	return plain.Blameless(err)
-}
-
-// timeout is an attempt whose deadline has passed.
-type timeout struct {
-	msg          *message.Message
-	userTime     *stopwatch
-	waitedBefore time.Duration // The part of the deadline that had passed when the stopwatch was created.
-
-	// doubts counts the timeouts of unclear cause after which this delivery was tried again, instead of being nacked.
-	doubts *atomic.Int32
 }
 
 // isOwnTimeout decides whether a timeout is the message's fault.
@@ -47,15 +26,23 @@ type timeout struct {
 // whose server was not replaced meanwhile. It is not if the library's own statements have had most of the time, and were
 // still waiting. In the remaining cases a healthy message and one that hangs look alike. The message is then tried again,
 // but not for ever: messages that hang could otherwise excuse each other by competing for a lane or a connection.
-func (h *handler) isOwnTimeout(t timeout) bool {
-	used, wasRunning := t.userTime.read()
-	hadItsShare := used >= (t.waitedBefore+time.Since(t.userTime.created))/2
+func (h *handler) isOwnTimeout(c *call) bool {
+	used, wasRunning := c.userTime.read()
+	allowed := time.Since(c.userTime.created)
+	if c.lane != nil && c.lane.Err() != nil {
+		// The deadline was set before the wait for the lane, so that wait has used part of the time.
+		allowed += c.lane.Waited
+	}
+	msg, t, hadItsShare := c.job.Message, plain.TryOf(c), used >= allowed/2
 	switch {
-	case hadItsShare && !h.Policy.Store.IsDownOrReplaced(context.WithoutCancel(t.msg.Context()), t.userTime.created):
+	case hadItsShare && !h.Policy.Store.IsDownOrReplaced(context.WithoutCancel(msg.Context()), c.userTime.created):
 		return true
 	case hadItsShare, wasRunning:
-		earlierDeliveries := h.failures.Count(t.msg, 0).Deliveries - 1
-		return earlierDeliveries+int(t.doubts.Add(1)) >= foreign.MaxFailedDeliveries
+		earlierDeliveries, doubts := h.failures.Count(msg, 0).Deliveries-1, 1
+		if t != nil {
+			doubts = int(t.Doubts.Add(1))
+		}
+		return earlierDeliveries+doubts >= foreign.MaxFailedDeliveries
 	}
 	return false
 }

@@ -126,8 +126,8 @@ func (w *wrapped) handleMessage(msg *message.Message) (_ []*message.Message, err
 		plain.TryOf(ctx).NoteVersioned()
 	}
 	h := t.handlers.Get(route, t.newHandler)
-	if outer := enclosingCall(msg); outer != nil {
-		return h.joinAndRecord(outer, msg, w.work)
+	if plain.IsInTransaction(msg) {
+		return h.joinAndRecord(callFrom(ctx), msg, w.work)
 	}
 	if !t.hasKey() && isInDeduplication(ctx, route.Handler) {
 		if callFrom(ctx).handler.HasInTransaction {
@@ -183,14 +183,6 @@ func (c *call) Encloses(msg *message.Message) bool {
 func callFrom(ctx context.Context) *call {
 	c, _ := ctx.Value(plain.CallKey{}).(*call)
 	return c
-}
-
-// enclosingCall returns the call in whose transaction msg is being handled, or nil.
-func enclosingCall(msg *message.Message) *call {
-	if c := callFrom(msg.Context()); c != nil && c.Encloses(msg) {
-		return c
-	}
-	return nil
 }
 
 // isInDeduplication reports whether ctx is that of a running deduplication of the handler, whatever its message's UUID.
