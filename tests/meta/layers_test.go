@@ -35,6 +35,21 @@ func TestImportsFollowTheLayersOfTheDesign(t *testing.T) {
 	}
 }
 
+func TestNoPlainMiddlewareImportsAnother(t *testing.T) {
+	t.Parallel()
+	const parent = "internal/engine/plain/"
+	packages, middlewares := libraryPackages(t), []string{"failure", "partition", "transact"}
+	for _, importer := range middlewares {
+		require.NotEmpty(t, packages[parent+importer])
+		for _, file := range packages[parent+importer] {
+			for _, spec := range file.Imports {
+				imported := strings.TrimPrefix(strings.Trim(spec.Path.Value, `"`), libraryModule+parent)
+				require.NotContains(t, middlewares, imported, "%s must tell it through package plain", importer)
+			}
+		}
+	}
+}
+
 type layer struct {
 	name  string
 	depth int // 1 at the top
