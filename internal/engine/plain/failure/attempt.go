@@ -104,12 +104,12 @@ func (d *delivery) judge(t *plain.Try, returned error) verdict {
 	isOfAnotherPart, inner := t.ExplainCancellation(*cmp.Or(t.TransactionErr.Load(), t.OtherErr.Load(), new(error)))
 	err := errors.Join(returned, inner)
 	failure := executor.MiddlewareFailure(err)
-	asked := failure.RetryFor(t.Arrived.Payload)
+	asked, decoded := failure.Retry, failure.DecodedText(t.Arrived.Payload)
 	v := verdict{isPermanent: plain.IsPermanent(err), delay: min(max(asked.RetryAfter, asked.Rest), longestDelay)}
 	v.restsHandler = executor.Wraps[*errs.RestError](err)
 	// If a parent row is missing, another topic is probably late, and the next messages will fail too.
-	v.isBadData = asked.Class == scheduler.Data && !sqldb.MissingParent(err)
-	v.isUndecodable = v.delay == 0 && failure.DecodedText(t.Arrived.Payload) == executor.Payload
+	v.isBadData = asked.Class == scheduler.Data && decoded != executor.OtherText && !sqldb.MissingParent(err)
+	v.isUndecodable = v.delay == 0 && decoded == executor.Payload
 	v.getsFreeRetry = t.GetsFreeRetry(err)
 	v.isVictim = errors.Is(err, core.ErrDeadlockDelay) && t.LockWait.IsQueued()
 	isLate := plain.IsMarkedLate(err)
