@@ -1,13 +1,12 @@
+//go:build unix
+
 package broker_test
 
 import (
 	"context"
 	"database/sql"
 	"encoding/json"
-	"fmt"
 	"log"
-	"os"
-	"os/exec"
 	"strconv"
 	"strings"
 	"testing"
@@ -20,6 +19,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/child"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/wait"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
@@ -29,17 +29,14 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/rabbitmq"
 )
 
-// feeServiceVariable makes the test binary run the [feeService] whose JSON it holds.
-const feeServiceVariable = "TEST_FEE_SERVICE"
-
 func TestMain(m *testing.M) {
-	if settings := os.Getenv(feeServiceVariable); settings != "" {
+	child.Main(func(settings []byte, _ func(string)) error {
 		var s feeService
-		if err := json.Unmarshal([]byte(settings), &s); err != nil {
-			log.Fatal(err)
+		if err := json.Unmarshal(settings, &s); err != nil {
+			return err
 		}
-		log.Fatal(s.run(context.Background()))
-	}
+		return s.run(context.Background())
+	})
 	m.Run()
 }
 
@@ -105,21 +102,15 @@ func (s feeService) run(ctx context.Context) error {
 }
 
 func (s feeService) startTwoInstances(t *testing.T) (kill func()) {
-	var processes []*exec.Cmd
+	first, second := child.Spawn(t, s), child.Spawn(t, s)
 	kill = func() {
-		for _, process := range processes {
-			_ = process.Process.Kill() // It fails if the process has been killed before.
-			_ = process.Wait()
-		}
+		first.Kill()
+		second.Kill()
 	}
-	t.Cleanup(kill)
-	for range 2 {
-		process := exec.CommandContext(t.Context(), testdb.Must(os.Executable())(t))
-		process.Env = append(os.Environ(), fmt.Sprintf("%s=%s", feeServiceVariable, testdb.Must(json.Marshal(s))(t)))
-		process.Stderr = os.Stderr
-		require.NoError(t, process.Start())
-		processes = append(processes, process)
-	}
+	t.Cleanup(func() {
+		kill()
+		t.Log(first.Stderr(), second.Stderr())
+	})
 	return kill
 }
 

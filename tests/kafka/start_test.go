@@ -57,7 +57,7 @@ func onStartRigAt(t *testing.T, addresses []string, test func(r *startRig)) {
 			}
 			r.topic.reading.Brokers = addresses
 			r.topic.settings.Metadata.RefreshFrequency = time.Second // for added partitions
-			r.admin = brokers.Open(sarama.NewClusterAdmin(addresses, sarama.NewConfig()))(t)
+			r.admin = clusterAdmin(t, configFor(addresses))
 			r.producer = r.newProducer()
 			r.createTopic()
 			test(r)

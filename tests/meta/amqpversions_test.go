@@ -1,11 +1,12 @@
 package meta_test
 
 import (
-	"os/exec"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/baseline"
 )
 
 const (
@@ -15,11 +16,7 @@ const (
 
 func goList(t *testing.T, args ...string) []string {
 	t.Helper()
-	command := exec.CommandContext(t.Context(), "go", append([]string{"list"}, args...)...)
-	command.Dir, command.Stderr = root, t.Output()
-	out, err := command.Output()
-	require.NoError(t, err)
-	return strings.Fields(string(out))
+	return strings.Fields(baseline.Go(t, root, append([]string{"list"}, args...)...))
 }
 
 func TestOnlyItsConverterLinksWatermillAMQPv3(t *testing.T) {
