@@ -46,6 +46,7 @@ type program struct {
 
 var (
 	withMiddlewares = program{folder: ".", metric: "idempotent_dead_letters", repaired: func(r *rig) {
+		r.awaitLength(poisonQueue, 2)
 		assert.Contains(r, r.runCommands(), "stock-audit", "the list names each dead letter's handler")
 		r.awaitLength(poisonQueue, 1)
 	}}
