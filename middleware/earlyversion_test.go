@@ -147,7 +147,8 @@ func TestEventWaitsForALockedVersionOnItsConnectionAndADuplicateDoesNot(t *testi
 	r := newShortcutRig(t)
 	r.consume(effect, r.deduplication(), r.staleRejection())
 	r.deliverAndWantAck(orderEvent{id: "1", order: "a", version: "1"}.message())
-	// A sequence survives a rollback. These count the attempts to raise the version, and keep the session of the first.
+	// A sequence survives a rollback. The two sequences count the attempts to raise the version, and keep the first
+	// attempt's session.
 	r.exec(`CREATE SEQUENCE raises; CREATE SEQUENCE first_session;
 		CREATE FUNCTION note_raise() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 			IF nextval('raises') = 1 THEN PERFORM setval('first_session', pg_backend_pid()); END IF;

@@ -93,8 +93,8 @@ func isTombstone(payload []byte) bool {
 // Kind is any message of the payload's type. A map that this type does not declare stays as it came. The encoding can
 // change with the schema or the Protobuf library, and a duplicate from before such a change is then a conflict.
 //
-// It is for a producer that you cannot change, as in middleware.Fingerprint(sortedProto(&OrderPlaced{})). Otherwise let the
-// producer resend the same bytes, or encode with proto.MarshalOptions{Deterministic: true}.
+// Use sortedProto if you cannot change the producer, as in middleware.Fingerprint(sortedProto(&OrderPlaced{})). Otherwise
+// let the producer resend the same bytes, or encode with proto.MarshalOptions{Deterministic: true}.
 func sortedProto(kind proto.Message) func(*message.Message) []byte {
 	return func(msg *message.Message) []byte {
 		event := kind.ProtoReflect().New().Interface()

@@ -17,8 +17,8 @@ import (
 // NewStaleRejection to each handler whose events carry the whole state. When you adapt it:
 //   - If your subscriber lacks SubscribeInitialize, create the poison queue by hand. With this library's publishers, the
 //     shard waits while that queue is missing.
-//   - Keep a Retry with backoff, or an outage becomes a tight loop of redeliveries. This one blocks a failing message's shard
-//     for about 18 s. Keep ResetContextOnRetry, or a shutdown does not cancel a message's retries.
+//   - Keep a Retry with backoff, or an outage becomes a tight loop of redeliveries. This Retry blocks a failing message's
+//     shard for about 18 s. Keep ResetContextOnRetry, or a shutdown does not cancel a message's retries.
 //   - Put Timeout after Retry, so that each attempt has its own deadline. Put CircuitBreaker and middlewares that validate
 //     messages between the two.
 //   - Alert on the line of [poisonLog]. The alert AttemptsFail misses failures in a middleware before the deduplication.

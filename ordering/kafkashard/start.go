@@ -72,7 +72,7 @@ func (g groupStart) offsets(ctx context.Context, sub prefetch.Subscription, topi
 		}
 		starts[number] = kafkaprogress.Commit{Offset: offset}
 	}
-	// A member that has lost patience may commit too, and Kafka has no conditional commit. If the group still has no
+	// A member whose startPatience has passed may commit too, and Kafka has no conditional commit. If the group still has no
 	// offsets, then these ends are from before any member began to read, so either commit skips nothing newer.
 	if stored, err := g.fetch(); err != nil || len(stored) > 0 {
 		return stored, err
