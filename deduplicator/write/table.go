@@ -143,11 +143,7 @@ func (t *Table) insert(ctx context.Context, tx Tx, row Row, when int, version st
 	if d == sqldb.MySQL {
 		return t.insertOnMySQL(ctx, tx, query+t.onDuplicateKey(d, set, when, version), args, when)
 	}
-	res, err := tx.ExecContext(ctx, d.Rebind(query+t.onConflict(d, set, when, version)), args...)
-	if err != nil {
-		return false, err
-	}
-	rows, err := res.RowsAffected()
+	rows, err := sqldb.RowsAffected(tx.ExecContext(ctx, d.Rebind(query+t.onConflict(d, set, when, version)), args...))
 	return rows > 0, err
 }
 

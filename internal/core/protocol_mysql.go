@@ -354,7 +354,7 @@ func (mysql) prepare(ctx context.Context, p *singleSession) error {
 		// No statement can pass rows that the handler has left open, and only the commit closes them. See afterCommit.
 		return nil
 	}
-	found, err := rowsAffected(tx.confirmation().ExecTx(ctx, tx.Tx, append(tx.taggedRow(), tx.tag)...))
+	found, err := sqldb.RowsAffected(tx.confirmation().ExecTx(ctx, tx.Tx, append(tx.taggedRow(), tx.tag)...))
 	if err == nil && found == 0 {
 		return errUndone
 	}
@@ -378,7 +378,7 @@ func (mysql) afterCommit(ctx context.Context, tx *Tx) error {
 	ctx, cancel := cleanupContext(ctx)
 	defer cancel()
 	result, err := tx.store.db.ExecContext(ctx, tx.confirmation().Text, append(tx.taggedRow(), tx.tag)...)
-	if found, err := rowsAffected(result, err); err == nil && found == 0 {
+	if found, err := sqldb.RowsAffected(result, err); err == nil && found == 0 {
 		return errRollbackStatement
 	}
 	return nil

@@ -56,7 +56,7 @@ func (f *foreignKeySeal) begin(ctx context.Context, conn *sqldb.Conn) (err error
 
 func (f *foreignKeySeal) verify(ctx context.Context, _ *sqldb.Conn) error {
 	// Drop the cancellation, for which drivers would start a goroutine. The statement never waits.
-	rows, err := rowsAffected(f.present.ExecContext(context.WithoutCancel(ctx)))
+	rows, err := sqldb.RowsAffected(f.present.ExecContext(context.WithoutCancel(ctx)))
 	if err == nil && rows == 0 {
 		return errRollbackStatement
 	}
@@ -65,7 +65,7 @@ func (f *foreignKeySeal) verify(ctx context.Context, _ *sqldb.Conn) error {
 
 func (f *foreignKeySeal) lift(ctx context.Context) error {
 	ended := f.tx.execAll(ctx, "BEGIN") == nil // BEGIN fails if the transaction is still open.
-	rows, err := rowsAffected(f.tx.ExecContext(ctx, "DELETE FROM "+sealTable+" WHERE id = 1"))
+	rows, err := sqldb.RowsAffected(f.tx.ExecContext(ctx, "DELETE FROM "+sealTable+" WHERE id = 1"))
 	switch {
 	case err != nil:
 		return err

@@ -146,11 +146,8 @@ func (o *Outbox) postpone(ctx context.Context, id rowID, entity, topic string, m
 	row := t.newScheduledRow(entity, topic, msg, e.due)
 	return t.transact(context.WithoutCancel(ctx), writeTimeout, func(ctx context.Context, tx *sql.Tx) error {
 		if id != (rowID{}) {
-			result, err := t.remove.ExecTx(ctx, tx, idArguments(t.db.Dialect, []rowID{id})...)
-			if err != nil {
-				return err
-			}
-			if deleted, err := result.RowsAffected(); err != nil || deleted == 0 {
+			deleted, err := sqldb.RowsAffected(t.remove.ExecTx(ctx, tx, idArguments(t.db.Dialect, []rowID{id})...))
+			if err != nil || deleted == 0 {
 				return err
 			}
 		}
