@@ -26,9 +26,8 @@ type Member struct {
 	instance string // Names sort by the time of joining.
 	joined   time.Time
 
-	// [processProtocol] sets these.
+	// [Registry.announce] sets these.
 	process     *process
-	processID   string
 	firstReport snapshot // The report that Join has stored.
 
 	left        atomic.Bool
@@ -228,7 +227,7 @@ func (m *Member) IfSlow(after time.Duration, report func() error) (done func() b
 
 func (m *Member) snapshot() snapshot {
 	pool := m.registry.config.DB.Stats()
-	r := snapshot{Relay: m.role.report(), Process: m.processID, Report: Report{
+	r := snapshot{Relay: m.role.report(), Process: m.process.id, Report: Report{
 		Host:     m.registry.host,
 		Began:    m.joined,
 		Clock:    m.registry.config.ClockOffset(),
