@@ -66,8 +66,7 @@ func (tx Tx) Wake(ctx context.Context, entity string) error {
 		return err
 	}
 	set := "due_at = " + sqldb.Conditional(db, "CASE WHEN due_at > "+now+" THEN "+now+" ELSE due_at END")
-	_, err = tx.ExecContext(ctx, db.Bind(db.Dialect.ChangeRows("{held_messages}", "id", set)), db.Dialect.Numbers(ids))
-	return err
+	return tx.changeRows(ctx, ids, set)
 }
 
 // wakeLanes makes the first message of each candidate's lane due now, unless it is parked or retried manually. A
