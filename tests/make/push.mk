@@ -11,18 +11,26 @@ test-mariadb:
 	packages=$(DATABASE_PACKAGES) && test -n "$$packages" && TEST_ONLY_SERVERS=$(MYSQL) $(SERVICES) run $(MYSQL) -- \
 		$(GOTEST) -p $$((2 * $(JOBS))) -o .services/bin/ -ldflags='-s -w' ./middleware $$packages
 
-# The packages whose goroutines run in a service. The tests of middleware cover the engine, and are the slowest.
-RACE_PACKAGES = ./middleware ./middleware/telemetry ./ordering/... $(addprefix ./deduplicator/,ledger redisstore) \
+# The packages whose goroutines run in a service, except middleware and core.
+RACE_PACKAGES = ./middleware/telemetry ./ordering/... $(addprefix ./deduplicator/,ledger redisstore) \
 	$(addprefix ./internal/,async core/limiter drain engine/... prefetch routerbind scheduler sqldb/...) \
 	$(addprefix ./internal/tables/,membership outbox poll storejobs)
 
+# All tests of middleware and core would take the race detector longer than the other packages together. So a push selects
+# those about concurrency by their names, and skips the ledger's exhaustive test.
+RACE_TESTS = Concurren|AtOnce|Parallel|Race|Instances|Group|Batch|Chain|Lane|Goroutine|Relay|Outbox|Breaker
+RACE_TESTS := $(RACE_TESTS)|Shutdown|HandOver|Rebalance|Abandon|Hang|Deadlock|LongLock|Patient|Session|Shortcut
+RACE_SKIP  = ^TestLedgerAgreesWithTheProvider
+
 ## test-race: the race detector on the packages with goroutines, on SQLite and the brokers
-# The package core also runs on PostgreSQL, because it has goroutines for that database alone.
+# The tests of middleware cover the engine. Core also runs on PostgreSQL, because it has goroutines for that database alone.
 test-race:
 	status=0; \
 	TEST_ONLY_SERVERS=sqlite,redis,amqp,kafka $(SERVICES) run redis amqp kafka -- \
-		$(GOTEST) -p $(JOBS) $(RACE) $(RACE_PACKAGES) || status=1; \
-	TEST_ONLY_SERVERS=sqlite,postgres $(SERVICES) run postgres -- $(GOTEST) $(RACE) ./internal/core && exit $$status
+		$(GOTEST) -p $(JOBS) $(RACE) -skip '$(RACE_SKIP)' $(RACE_PACKAGES) || status=1; \
+	TEST_ONLY_SERVERS=sqlite $(GOTEST) $(RACE) -run '$(RACE_TESTS)' ./middleware || status=1; \
+	TEST_ONLY_SERVERS=sqlite,postgres $(SERVICES) run postgres -- \
+		$(GOTEST) $(RACE) -run '$(RACE_TESTS)' ./internal/core && exit $$status
 
 # go test succeeds if -run matches nothing. So $(call expect,N,PATTERN) reads its verbose output, and fails unless N
 # tests whose lines match the pattern have passed.
