@@ -178,6 +178,30 @@ func TestGroupGivesNoHandlerTheRoleThatTheLastOneHasSetBesideAHook(t *testing.T)
 	assert.Zero(t, inherited.Load())
 }
 
+func TestPublishInAGroupGivesNoHandlerThePreviousMessagesRole(t *testing.T) {
+	t.Parallel()
+	c := &cell{site: newSite(t, technique{byHook, "role", "PrepareConn"}, joinPool)}
+	c.makeStoreSetItsRole(t)
+	var inherited atomic.Int64
+	plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10),
+		middleware.RejectStale(ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")))
+	runWaves(t, plugin, func(msg *message.Message) error {
+		ctx, tx, role := msg.Context(), middleware.Tx(msg.Context()), ""
+		if first, _ := c.firstIn.LoadOrStore(tx, msg.UUID); first == msg.UUID {
+			_, err := tx.ExecContext(ctx, "SET LOCAL ROLE pg_monitor")
+			return err
+		}
+		c.hasShared.Store(true)
+		_, err := tx.ExecContext(ctx, "SET LOCAL ROLE NONE")
+		err = cmp.Or(err, c.publish(ctx), tx.QueryRowContext(ctx, "SELECT current_user").Scan(&role))
+		if role == "pg_monitor" {
+			inherited.Add(1)
+		}
+		return err
+	}, c.hasShared.Load)
+	assert.Zero(t, inherited.Load())
+}
+
 func TestChainedHandlerWithItsOwnRoleRunsOnceInEachModeOfPgx(t *testing.T) {
 	t.Parallel()
 	for _, mode := range []string{"cache_statement", "cache_describe", "describe_exec", "exec", "simple_protocol"} {
