@@ -82,6 +82,29 @@ func TestHookFollowsTheTenantUnderGroupsWithRejectStale(t *testing.T) {
 	assert.Empty(t, c.wrong)
 }
 
+func TestHookFollowsTheTenantAfterAnEarlierMessageOfTheGroupHasChangedASetting(t *testing.T) {
+	t.Parallel()
+	for _, setting := range []string{"app.tenant", "role"} {
+		t.Run(setting, func(t *testing.T) {
+			t.Parallel()
+			c := &cell{site: newSite(t, technique{byHook, setting, "PrepareConn"}, joinPool)}
+			var calls atomic.Int64
+			plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
+			runWaves(t, plugin, func(msg *message.Message) error {
+				if first, _ := c.firstIn.LoadOrStore(middleware.Tx(msg.Context()), msg.UUID); first != msg.UUID {
+					c.hasShared.Store(true)
+				}
+				tenant := c.tenants[1+calls.Add(1)%2]
+				ctx := withTenant(msg.Context(), tenant)
+				err := c.check(ctx, c.db.query, "handler", tenant)
+				_, auditErr := c.db.query(ctx, "SELECT set_config('app.user_id', 'ann', true)")
+				return cmp.Or(err, auditErr)
+			}, c.hasShared.Load)
+			assert.Empty(t, c.wrong)
+		})
+	}
+}
+
 // Once any handler's role has been denied a table of the store, the store sets its own role to store each output.
 func TestHookFollowsTheTenantAfterTheStoreHasSetItsRole(t *testing.T) {
 	t.Parallel()
