@@ -210,7 +210,7 @@ func (tx *Tx) excuse(ctx context.Context, cause, rollbackErr error) error {
 		tx.claim.lockWait.hasYielded.Store(true)
 	case ctx.Err() != nil:
 		// In a queue for a busy row, each wait is short, but together they can take most of the attempt's time.
-		if !wasWaiting && 2*w.blockedLooks <= w.looks {
+		if !wasWaiting && 2*w.blockedLooks <= w.looks || tx.hangsAgain(rollbackErr) {
 			return nil
 		}
 	case w.isInDoubt && (wasWaiting || sqldb.Locked(cause) && !isMarked):
@@ -224,6 +224,13 @@ func (tx *Tx) excuse(ctx context.Context, cause, rollbackErr error) error {
 		return nil
 	}
 	return w.describe(cause)
+}
+
+// hangsAgain is for a transaction without a limit that has timed out. MySQL has no watch, so only an interrupted statement
+// shows a wait there. Otherwise the handler has hung, or has got its lock too late. That is excused once for each message,
+// because messages that hang with a shared row could otherwise take turns at being patient for ever.
+func (tx *Tx) hangsAgain(rollbackErr error) bool {
+	return tx.store.protocol.alwaysLimitsWaits() && !mayBeOpen(rollbackErr) && tx.claim.lockWait.hasExcusedHang.Swap(true)
 }
 
 // describe names the lock's holder, and quotes cause if that is a lock timeout. The caller has w.mu.

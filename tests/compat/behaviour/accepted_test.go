@@ -19,7 +19,11 @@ type difference struct {
 	quote  string
 }
 
-var accepted []difference
+var accepted = []difference{{
+	cases:  `middlewares,\d+ healthy,(\d+ lock,\d+ hang|2 shared row,4 hang with the shared row)`,
+	change: "2 each -> 3 each",
+	quote:  "a handler that hangs after its message has waited for a lock gets one more attempt",
+}}
 
 func isAccepted(c fmt.Stringer, change, changelog string) bool {
 	matches := func(pattern, text string) bool { return regexp.MustCompile("^(" + pattern + ")$").MatchString(text) }
