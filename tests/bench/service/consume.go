@@ -48,6 +48,9 @@ func (s *service) runPlugin(ctx context.Context) {
 	if c.Chained {
 		options = append(options, middleware.ChainTransactions())
 	}
+	if c.Turn > 0 {
+		options = append(options, s.countTurns())
+	}
 	if c.PGXPool {
 		s.moveToPGXPool(ctx)
 	}
@@ -177,7 +180,7 @@ func (s *service) newRouter() *message.Router {
 	if s.config.Replayed > 0 {
 		router.AddMiddleware(afterEach(ratePrinter(s.config.Replayed)))
 	}
-	if s.config.Turn > 0 && !s.config.Output {
+	if s.config.Turn > 0 && !s.config.Output && s.config.Mode != workload.Plugin {
 		router.AddMiddleware(afterEach(s.countDone))
 	}
 	return router
