@@ -34,7 +34,7 @@ func (c *consumer) needsBrokersOrder() bool {
 // queue only once it has subscribed.
 func (c *consumer) keepsOrderOnSharedQueue() bool {
 	obstacle := c.reader.Obstacle()
-	return c.needsBrokersOrder() && (c.traits.sharedQueue || obstacle != nil && obstacle.Shared)
+	return c.needsBrokersOrder() && (c.traits.SharedQueue || obstacle != nil && obstacle.Shared)
 }
 
 // subscribeAlone subscribes, and checks for another instance as soon as the queue is known to be shared.
@@ -50,7 +50,7 @@ func (c *consumer) subscribeAlone(ctx context.Context, topic string) (_ <-chan *
 	if err := c.refuseSecondInstance(ctx); err != nil {
 		return nil, err
 	}
-	if incoming, err = c.inner.Subscribe(ctx, topic); err == nil && !c.traits.sharedQueue {
+	if incoming, err = c.inner.Subscribe(ctx, topic); err == nil && !c.traits.SharedQueue {
 		err = c.refuseSecondInstance(ctx)
 	}
 	return incoming, err
