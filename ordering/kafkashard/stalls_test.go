@@ -23,7 +23,7 @@ func TestBothClientsSeeAnOpenTransactionInThePartitionsEnds(t *testing.T) {
 	producer, err := kgo.NewClient(kgo.SeedBrokers(hosts...), kgo.TransactionalID(topic), kgo.RecordPartitioner(kgo.ManualPartitioner()))
 	require.NoError(t, err)
 	defer producer.Close()
-	_, err = ensure(t.Context(), producer, topic, 2)
+	_, err = describeOrCreate(t.Context(), producer, topic, 2, false)
 	require.NoError(t, err)
 	defer func() {
 		request := kmsg.DeleteTopicsRequest{Topics: []kmsg.DeleteTopicsRequestTopic{{Topic: &topic}}}
