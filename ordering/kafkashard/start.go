@@ -161,19 +161,14 @@ func (m *groupMember) applyStart(session sarama.ConsumerGroupSession) error {
 
 // commit stores offsets as the member of a session. The session's own Commit covers only its claims, and returns no error.
 func (c *groupClient) commit(session sarama.ConsumerGroupSession, topic string, offsets commits) error {
-	broker, err := c.Coordinator(c.group)
-	if err != nil {
-		return err
-	}
 	request := sarama.NewOffsetCommitRequest(&c.settings, c.group)
 	request.ConsumerID, request.ConsumerGroupGeneration = session.MemberID(), session.GenerationID()
 	const noEpoch = -1
 	for number, commit := range offsets {
 		request.AddBlockWithLeaderEpoch(topic, number, commit.Offset, noEpoch, 0, "")
 	}
-	response, err := broker.CommitOffset(request)
+	response, err := askCoordinator(c, (*sarama.Broker).CommitOffset, request)
 	if err != nil {
-		_ = broker.Close() // Close the failed connection, or c.Coordinator would not reconnect.
 		return err
 	}
 	for _, code := range response.Errors[topic] {
