@@ -55,16 +55,8 @@ func (l *largeLetters[Client]) resend(
 			break
 		}
 	}
-	if refusal, ok := errors.AsType[*tooLargeError](errOf(failed)); ok {
+	if refusal := sizeRefusal(failed); refusal != nil {
 		refusal.clientLimit = ""
-	}
-	return failed
-}
-
-// errOf converts failed to an error. A plain conversion would turn a nil pointer into a non-nil error.
-func errOf(failed *ordering.PublishError) error {
-	if failed == nil {
-		return nil
 	}
 	return failed
 }
@@ -88,9 +80,13 @@ func (e *tooLargeError) Error() string {
 
 func (e *tooLargeError) Unwrap() []error { return []error{ordering.ErrInvalidMessage, e.refusal} }
 
-func isTooLarge(failed *ordering.PublishError) bool {
-	_, ok := errors.AsType[*tooLargeError](errOf(failed))
-	return ok
+// sizeRefusal returns the cause of failed if that is a refusal for size, and otherwise nil. Failed may be nil.
+func sizeRefusal(failed *ordering.PublishError) *tooLargeError {
+	if failed == nil {
+		return nil
+	}
+	refusal, _ := errors.AsType[*tooLargeError](failed)
+	return refusal
 }
 
 // mayBeTooLarge reports whether a dead letter is large enough to be sent on its own. [largeLetters] can only resend a
@@ -102,7 +98,7 @@ func mayBeTooLarge(record *kgo.Record) bool { return recordSize(record) > 64<<10
 func (p *Publisher) resendIfLarge(
 	ctx context.Context, topic string, records []*kgo.Record, failed *ordering.PublishError,
 ) *ordering.PublishError {
-	if !isTooLarge(failed) || len(records) > 1 || !takesAnyShards(ctx) {
+	if sizeRefusal(failed) == nil || len(records) > 1 || !takesAnyShards(ctx) {
 		return failed
 	}
 	return p.large.resend(failed, func(large *producer) *ordering.PublishError {
@@ -130,7 +126,7 @@ func (p *WatermillPublisher) resendIfLarge(
 ) *ordering.PublishError {
 	// A transactional publisher cannot resend, because a second client with its transactional id would fence it.
 	isTransactional := p.config.OverwriteSaramaConfig.Producer.Transaction.ID != ""
-	if !isTooLarge(failed) || isTransactional || envelope.PurposeOf(topic, msg) == envelope.NewMessage {
+	if sizeRefusal(failed) == nil || isTransactional || envelope.PurposeOf(topic, msg) == envelope.NewMessage {
 		return failed
 	}
 	return p.large.resend(failed, func(large *kafka.Publisher) *ordering.PublishError { return p.send(large, topic, msg) })
