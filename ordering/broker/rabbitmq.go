@@ -139,8 +139,8 @@ func (p rabbitMQPublisher) Publish(topic string, messages ...*message.Message) e
 	if !ok || !errors.Is(failed.Err, amqpshard.ErrNoGroup) {
 		return err
 	}
-	switch refusal, refused := errors.AsType[*amqp.Error](failed.Err); {
-	case refused && refusal.Code == amqp.PreconditionFailed:
+	switch {
+	case hasCode(failed.Err, amqp.PreconditionFailed):
 		// The existing exchange may have readers, so the messages must not be discarded as they are in the next case.
 		failed.Err = fmt.Errorf("an exchange of another type has this name; choose another topic: %w", ErrUnknownTopic)
 	case p.topics.needsNoReader[topic] && mayDiscard(messages, failed):

@@ -2,7 +2,6 @@ package broker
 
 import (
 	"cmp"
-	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -102,22 +101,18 @@ func dialAnyNode(hosts []string, encryption *tls.Config, timeout time.Duration) 
 	}
 }
 
-// dialNode returns a connection with a deadline, which the client clears after its handshake.
+// dialNode connects to host, which must have a port. The connection has a deadline, which the client clears after its
+// handshake.
 func dialNode(network, host string, encryption *tls.Config, timeout time.Duration) (net.Conn, error) {
 	conn, err := amqp.DefaultDial(timeout)(network, host)
 	if err != nil || encryption == nil {
 		return conn, err
 	}
-	return startTLS(context.Background(), conn, host, encryption)
-}
-
-// startTLS encrypts a connection to host, which must have a port. It closes the connection if the handshake fails.
-func startTLS(ctx context.Context, conn net.Conn, host string, encryption *tls.Config) (net.Conn, error) {
 	name, _, _ := net.SplitHostPort(host)
 	encryption = encryption.Clone()
 	encryption.ServerName = cmp.Or(encryption.ServerName, name)
 	encrypted := tls.Client(conn, encryption)
-	if err := encrypted.HandshakeContext(ctx); err != nil {
+	if err := encrypted.Handshake(); err != nil {
 		return nil, errors.Join(err, conn.Close())
 	}
 	return encrypted, nil

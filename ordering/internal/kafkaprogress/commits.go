@@ -33,10 +33,16 @@ func Fetch(ctx context.Context, client kmsg.Requestor, group, topic string) (map
 			}
 		}
 	}
-	if code != 0 && code != kerr.GroupIDNotFound.Code {
-		return commits, fmt.Errorf("group %q: %w", group, kerr.ErrorForCode(code))
+	return commits, GroupError(group, code)
+}
+
+// GroupError converts a response's error code to an error. It returns nil for a consumer group that does not exist,
+// which only newer brokers report as an error.
+func GroupError(group string, code int16) error {
+	if code == 0 || code == kerr.GroupIDNotFound.Code {
+		return nil
 	}
-	return commits, nil
+	return fmt.Errorf("group %q: %w", group, kerr.ErrorForCode(code))
 }
 
 // Store commits offsets on the topic with that name and id. It adds them to request, which must name the group.
