@@ -28,22 +28,12 @@ const (
 	cleanTimeout = 10 * time.Minute
 )
 
-// background is a handler's work that is not driven by messages. Package storejobs has the work that handlers share.
-type background struct {
-	sync.WaitGroup
-	drained chan struct{}
-}
-
-// Wait must be called when no message is handled any more. It returns when the outbox's relay has published for the
-// last time.
-func (b *background) Wait() {
-	close(b.drained)
-	b.WaitGroup.Wait()
-}
-
-// startBackground starts the background work of this handler. It ends with ctx.
-func (c *consumer) startBackground(ctx context.Context) *background {
-	background := &background{drained: make(chan struct{})}
+// startBackground starts the handler's work that is not driven by messages, which ends with ctx. Package storejobs has the
+// work that handlers share.
+//
+// Call wait when no message is handled any more. It returns when the outbox's relay has published for the last time.
+func (c *consumer) startBackground(ctx context.Context) (wait func()) {
+	var background sync.WaitGroup
 	every := func(interval time.Duration, do func()) {
 		background.Go(func() {
 			for async.Pause(ctx, interval) {
@@ -51,7 +41,7 @@ func (c *consumer) startBackground(ctx context.Context) *background {
 			}
 		})
 	}
-	started := make(chan struct{})
+	started, drained := make(chan struct{}), make(chan struct{})
 	background.Go(func() {
 		outbox.RelayHandler(ctx, c.executor.Outbox, c.member, outbox.Lifecycle{
 			AwaitStart: func() {
@@ -60,7 +50,7 @@ func (c *consumer) startBackground(ctx context.Context) *background {
 				close(started)
 			},
 			AwaitEnd: func() {
-				<-background.drained
+				<-drained
 				c.executor.Outbox.Wait()
 			},
 		})
@@ -79,7 +69,10 @@ func (c *consumer) startBackground(ctx context.Context) *background {
 	if c.traits.readiness != nil {
 		every(readinessInterval, func() { c.checkReadiness(ctx) })
 	}
-	return background
+	return func() {
+		close(drained)
+		background.Wait()
+	}
 }
 
 // cleanWhileLeader deletes old keys as soon as the instance leads, because it may not live for a whole interval.

@@ -178,10 +178,7 @@ func (c *consumer) watchCongestion() (stop func() bool) {
 	if scheduling := &c.config.Scheduling; scheduling.MaxBatch <= 1 && scheduling.Concurrency <= 1 {
 		return func() bool { return false } // Messages run one at a time, so no pass is ever parked.
 	}
-	return time.AfterFunc(minParkTime, func() {
-		now := time.Now()
-		c.congestedAt.Store(&now)
-	}).Stop
+	return time.AfterFunc(minParkTime, func() { c.congestedAt.Store(new(time.Now())) }).Stop
 }
 
 func (c *consumer) isCongested(now time.Time) bool {
