@@ -97,21 +97,14 @@ const (
 
 // exhaustedCauses remembers the causes for which immediate retries did not help. Further messages with such a cause
 // are held after one attempt, so that their backoff does not idle the shard.
-type exhaustedCauses struct {
-	until map[string]time.Time
+type exhaustedCauses map[string]time.Time // The end of each cause's period.
+
+func (e exhaustedCauses) add(now time.Time, cause string) { e[cause] = now.Add(exhaustedFor) }
+
+func (e exhaustedCauses) contains(now time.Time, cause string) bool {
+	maps.DeleteFunc(e, func(_ string, until time.Time) bool { return !now.Before(until) })
+	_, found := e[cause]
+	return found || len(e) >= maxExhausted
 }
 
-func (e *exhaustedCauses) add(now time.Time, cause string) {
-	if e.until == nil {
-		e.until = map[string]time.Time{}
-	}
-	e.until[cause] = now.Add(exhaustedFor)
-}
-
-func (e *exhaustedCauses) contains(now time.Time, cause string) bool {
-	maps.DeleteFunc(e.until, func(_ string, until time.Time) bool { return !now.Before(until) })
-	_, found := e.until[cause]
-	return found || len(e.until) >= maxExhausted
-}
-
-func (e *exhaustedCauses) forget(cause string) { delete(e.until, cause) }
+func (e exhaustedCauses) forget(cause string) { delete(e, cause) }

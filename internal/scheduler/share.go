@@ -1,6 +1,9 @@
 package scheduler
 
-import "time"
+import (
+	"cmp"
+	"time"
+)
 
 const (
 	// heldWorkers is how many held messages are retried at a time, unless Concurrency allows more.
@@ -70,14 +73,7 @@ func (s *Scheduler[T]) SetSlots(slots int) { s.slots = slots }
 // capacity returns how many batches can make progress at a time.
 func (s *Scheduler[T]) capacity() int {
 	const unlimited = 1 << 20
-	capacity := unlimited
-	if s.slots > 0 {
-		capacity = s.slots
-	}
-	if s.config.Concurrency > 0 {
-		capacity = min(capacity, s.config.Concurrency)
-	}
-	return capacity
+	return min(cmp.Or(s.slots, unlimited), cmp.Or(s.config.Concurrency, unlimited))
 }
 
 // updateShare brings the held messages' time balance up to date, and records the current demand of live messages.
