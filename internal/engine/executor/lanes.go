@@ -32,12 +32,10 @@ func (e *Executor) partitionLane(msg *message.Message) string {
 func (e *Executor) placeFor(id *identity, msg *message.Message, failure *Failure) heldstore.Place {
 	extractors := &e.Policy.Extractors
 	switch {
-	case extractors.Entity == nil, failure.Reason.BlocksNothing():
+	case extractors.Entity == nil, failure.Reason.BlocksNothing(), e.isTieOutsideSequence(failure):
 		return heldstore.Place{}
 	case failure.Reason == heldstore.Permanent && errors.Is(failure.Err, producer.ErrFenced):
 		// A fenced producer's message must not block the producer that has succeeded it.
-		return heldstore.Place{}
-	case e.isTieOutsideSequence(failure):
 		return heldstore.Place{}
 	case extractors.Position != nil && id.sequenceNumber() < 1:
 		// The message has no valid sequence number. Later events wait for the missing number anyway.

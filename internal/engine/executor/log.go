@@ -121,7 +121,7 @@ func (e *Executor) logStep(step *step) {
 		return
 	}
 	fields := e.Fields(job.Input, job)
-	fields["entity"] = text.ID(cmp.Or(job.identity.versionedEntity, job.subject()))
+	fields["entity"] = text.ID(cmp.Or(job.identity.versionedEntity, job.Subject()))
 	if version := cmp.Or(job.identity.version, job.identity.position); version != nil {
 		fields["version"] = *version
 	}

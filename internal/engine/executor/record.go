@@ -245,8 +245,7 @@ func (s *snapshot) fields() message.Metadata {
 
 // message returns msg as it is stored.
 func (s *snapshot) message(msg *message.Message) *message.Message {
-	stored := message.NewMessage(msg.UUID, msg.Payload)
-	maps.Copy(stored.Metadata, msg.Metadata)
+	stored := msg.Copy()
 	maps.Copy(stored.Metadata, s.fields())
 	return stored
 }
