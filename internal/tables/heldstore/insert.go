@@ -205,8 +205,7 @@ func (t *Table) Rekey(ctx context.Context, db Execer, h Message, key string) (bo
 
 // Annotate sets metadata fields of a held message.
 func (t *Table) Annotate(ctx context.Context, h Message, fields message.Metadata) error {
-	annotated := message.NewMessage(h.Message.UUID, h.Message.Payload)
-	maps.Copy(annotated.Metadata, h.Message.Metadata)
+	annotated := h.Message.Copy()
 	maps.Copy(annotated.Metadata, fields)
 	if maps.Equal(annotated.Metadata, h.Message.Metadata) {
 		return nil

@@ -68,18 +68,13 @@ func (t *Table) EachNewEvent(ctx context.Context, handler string, withLanes bool
 func (t *Table) Lane(ctx context.Context, handler, entity string, limit int) ([]Message, error) {
 	from, name := fromEntity(t.db.Dialect, "?", "?")+" LIMIT ?", sqldb.EncodeKey(handler)
 	rows, err := t.db.QueryContext(ctx, t.db.Bind("SELECT "+heldSize+from), name, entity, limit)
-	var fitting, bytes int64
-	err = sqldb.EachRow(rows, err, func() error {
-		var size int64
-		err := rows.Scan(&size)
-		if bytes < maxHeldBytes {
-			fitting++
-			bytes += size
-		}
-		return err
-	})
-	if err != nil || fitting == 0 {
+	sizes, err := sqldb.Column[int64](rows, err)
+	if err != nil || len(sizes) == 0 {
 		return nil, err
+	}
+	fitting := 0
+	for bytes := int64(0); fitting < len(sizes) && bytes < maxHeldBytes; fitting++ {
+		bytes += sizes[fitting]
 	}
 	return t.read(ctx, handler, from, name, entity, fitting)
 }
