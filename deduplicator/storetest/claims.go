@@ -149,9 +149,7 @@ func waits(k *kit) {
 }
 
 func conflicts(k *kit) {
-	if _, err := k.db.ExecContext(k.Context(), k.db.Bind("INSERT INTO {stock} (id, qty) VALUES (0, 0), (1, 0)")); err != nil {
-		k.Fatal(err)
-	}
+	k.exec("INSERT INTO {stock} (id, qty) VALUES (0, 0), (1, 0)")
 	k.changeStock(2, 1, true) // few, since a deadlock can take the database a second to notice
 	k.changeStock(8, 5, false)
 	var qty int
@@ -269,10 +267,7 @@ func endedTx(k *kit) {
 }
 
 func ages(k *kit) {
-	store, err := deduplicator.Open(k.Context(), k.db.DB, append(k.opts, deduplicator.Prefix(k.db.Prefix), deduplicator.Retention(time.Hour))...)
-	if err != nil {
-		k.Fatal(err)
-	}
+	store := k.reopen(deduplicator.Retention(time.Hour))
 	process := func(key string, age time.Duration) (bool, error) {
 		claim := k.claim(key)
 		claim.Published = time.Now().Add(-age)
@@ -293,11 +288,8 @@ func ages(k *kit) {
 	}
 
 	// Its key goes when no copy would be accepted: after two hours, or three with Partitions.
-	_, err = k.db.ExecContext(k.Context(), k.db.Bind("UPDATE {processed_messages} SET processed_at = "+k.db.Dialect.FromNow(-3*time.Hour-time.Minute)+
-		" WHERE consumer_name = ? AND message_key = ?"), k.handler, "young")
-	if err != nil {
-		k.Fatal(err)
-	}
+	k.exec("UPDATE {processed_messages} SET processed_at = "+k.db.Dialect.FromNow(-3*time.Hour-time.Minute)+
+		" WHERE consumer_name = ? AND message_key = ?", k.handler, "young")
 	if deleted, err := store.Clean(k.Context(), k.handler); deleted != 1 || err != nil {
 		k.Errorf("%d keys are deleted, want 1; error %v", deleted, err)
 	}

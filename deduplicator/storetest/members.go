@@ -11,9 +11,7 @@ func members(k *kit) {
 	join := func(store *deduplicator.Store) *core.Member {
 		k.Helper()
 		member, err := core.StoreOf(store).Join(k.Context(), k.handler, "orders")
-		if err != nil {
-			k.Fatal(err)
-		}
+		k.must(err)
 		return member
 	}
 	one, two := join(k.store), join(k.store)
@@ -21,10 +19,7 @@ func members(k *kit) {
 	if two.IsLeader() {
 		one, two = two, one
 	}
-	other, err := deduplicator.Open(k.Context(), k.db.DB, append(k.opts, deduplicator.Prefix(k.db.Prefix), deduplicator.Service("another service"))...)
-	if err != nil {
-		k.Fatal(err)
-	}
+	other := k.reopen(deduplicator.Service("another service"))
 	if _, err := core.StoreOf(other).Join(k.Context(), k.handler, "orders"); !errors.Is(err, deduplicator.ErrHandlerTaken) {
 		k.Errorf("another service joins: error %v, want %v", err, deduplicator.ErrHandlerTaken)
 	}

@@ -127,6 +127,29 @@ func (k *kit) eventually(what string, done func() bool) {
 	}
 }
 
+// must ends the subtest if a step of its set-up has failed.
+func (k *kit) must(err error) {
+	k.Helper()
+	if err != nil {
+		k.Fatal(err)
+	}
+}
+
+// exec runs a statement outside any transaction. It names tables as for [sqldb.Database.Bind].
+func (k *kit) exec(statement string, args ...any) {
+	k.Helper()
+	_, err := k.db.ExecContext(k.Context(), k.db.Bind(statement), args...)
+	k.must(err)
+}
+
+// reopen returns another store on the same tables, with one more option.
+func (k *kit) reopen(option deduplicator.Option) *deduplicator.Store {
+	k.Helper()
+	store, err := deduplicator.Open(k.Context(), k.db.DB, append(k.opts, deduplicator.Prefix(k.db.Prefix), option)...)
+	k.must(err)
+	return store
+}
+
 func (k *kit) claim(key string) core.Claim {
 	return core.Claim{Handler: k.handler, Key: key, Published: time.Now()} // opts may have a Retention
 }
@@ -145,9 +168,7 @@ func (k *kit) effect(id string) work {
 func (k *kit) effects(id string, want int) {
 	k.Helper()
 	var n int
-	if err := k.db.QueryRowContext(k.Context(), k.db.Bind("SELECT COUNT(*) FROM {effects} WHERE id = ?"), k.handler+id).Scan(&n); err != nil {
-		k.Fatal(err)
-	}
+	k.must(k.db.QueryRowContext(k.Context(), k.db.Bind("SELECT COUNT(*) FROM {effects} WHERE id = ?"), k.handler+id).Scan(&n))
 	if n != want {
 		k.Errorf("effect %q is there %d times, want %d", id, n, want)
 	}
