@@ -39,18 +39,14 @@ func (t Table) table() string { return "{" + t.Name + "}" }
 func (t Table) Move(ctx context.Context, db *sqldb.Database, entry *audit.Entry, names Names) error {
 	mayHavePairs, err := t.mayHavePairs(ctx, db, names)
 	if err != nil {
-		return fmt.Errorf("table %s: %w", db.Prefix+t.Name, err)
+		return err
 	}
 	for b := (batch{Table: t, Names: names, deletesPairs: mayHavePairs}); ; b.after = b.last {
-		err := b.findLast(ctx, db)
-		if err == nil && b.last.Valid {
-			err = entry.Record(ctx, db, func(tx audit.Tx) error { return b.move(ctx, tx) })
+		if err := b.findLast(ctx, db); err != nil || !b.last.Valid {
+			return err
 		}
-		if err != nil {
-			return fmt.Errorf("table %s: %w", db.Prefix+t.Name, err)
-		}
-		if !b.last.Valid {
-			return nil
+		if err := entry.Record(ctx, db, func(tx audit.Tx) error { return b.move(ctx, tx) }); err != nil {
+			return err
 		}
 	}
 }
