@@ -198,11 +198,9 @@ func queuesRequest(ctx context.Context, config Config, names []string) (*http.Re
 
 func parseManagementURL(text string) (*url.URL, error) {
 	address, err := url.Parse(text) // This error is not returned, because it would show the password.
-	if err != nil || address.Host == "" || address.Scheme != "http" && address.Scheme != "https" {
-		return nil, invalidOption("ManagementURL is no http:// or https:// URL; " +
-			"special characters of a password must be percent-encoded")
-	}
-	return address, nil
+	isValid := err == nil && address.Host != "" && (address.Scheme == "http" || address.Scheme == "https")
+	return address, checkOption(isValid,
+		"Config.ManagementURL is no http:// or https:// URL; special characters of a password must be percent-encoded")
 }
 
 // managementTLS derives the TLS settings for the management API on host from those of the AMQP connections.
