@@ -235,10 +235,8 @@ func (m *Member) snapshot() snapshot {
 		Hangs:    m.role.yields(),
 		OpenKeys: m.openKeys(),
 		Warnings: append(m.registry.Warnings(), m.warnings.list()...),
+		Seal:     m.registry.config.Seal(m.handler),
 	}}
-	if describe := m.registry.config.Seal; describe != nil {
-		r.Seal = describe(m.handler)
-	}
 
 	s := &m.status
 	s.mu.Lock()
