@@ -25,11 +25,6 @@ type topics struct {
 	warnings []string // about the database's settings
 }
 
-func (t *topics) exec(ctx context.Context, query string, args ...any) error {
-	_, err := t.DB.ExecContext(ctx, t.dialect.Rebind(query), args...)
-	return err
-}
-
 var topicName = regexp.MustCompile(`^[A-Za-z0-9\-$:._]{1,255}$`)
 
 // initialize makes topic exist and returns its number of shards.
@@ -115,7 +110,9 @@ func (t *topics) insert(ctx context.Context, statement, end string, offsets []in
 	for shard, offset := range offsets {
 		args = append(append(append(args, offset), values...), shard)
 	}
-	return t.exec(ctx, statement+strings.Repeat(row+", ", len(offsets)-1)+row+end, args...)
+	query := statement + strings.Repeat(row+", ", len(offsets)-1) + row + end
+	_, err := t.DB.ExecContext(ctx, t.dialect.Rebind(query), args...)
+	return err
 }
 
 // checkGroups returns an error if a consumer group has acknowledged an offset that its shard has not given out, so that
