@@ -46,10 +46,7 @@ func (p Partitioner) Shard(key string, n int) int {
 		return int(CRC32(key) % uint32(n)) //nolint:gosec // n is positive
 	case FNV1aPartitioner:
 		shard := int(int32(FNV1a(key))) % n //nolint:gosec // sarama takes the hash as signed
-		if shard < 0 {
-			shard = -shard
-		}
-		return shard
+		return max(shard, -shard)
 	case FNV1aReferencePartitioner:
 		return int(FNV1a(key)&0x7fffffff) % n
 	}
