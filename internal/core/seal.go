@@ -62,12 +62,7 @@ func afterCommit(conn *sqldb.Conn, restoreErr error) error {
 
 // execAll runs statements until one fails.
 func (tx *Tx) execAll(ctx context.Context, statements ...string) error {
-	for _, statement := range statements {
-		if _, err := tx.ExecContext(ctx, statement); err != nil {
-			return err
-		}
-	}
-	return nil
+	return sqldb.ExecAll(ctx, tx.Tx, statements...)
 }
 
 // sealKind is one way to seal a group.
