@@ -52,20 +52,23 @@ func New(limit func() int) *Limiter {
 }
 
 // Register announces a handler, so that a slot is kept for its first message.
-func (l *Limiter) Register(handler string) *handlerSlots {
+func (l *Limiter) Register(handler string) { l.slotsIn(l.handlers, handler, false) }
+
+// slotsIn returns a handler's entry in l.handlers or in l.retries.handlers, and adds it if it is missing.
+func (l *Limiter) slotsIn(handlers map[string]*handlerSlots, handler string, forRetries bool) *handlerSlots {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	slots := l.handlers[handler]
+	slots := handlers[handler]
 	if slots == nil {
-		slots = &handlerSlots{}
-		l.handlers[handler] = slots
+		slots = &handlerSlots{forRetries: forRetries}
+		handlers[handler] = slots
 	}
 	return slots
 }
 
 // Acquire waits for a slot for a transaction. Release may be called more than once, and concurrently.
 func (l *Limiter) Acquire(ctx context.Context, handler string) (release func(), err error) {
-	return l.await(ctx, l.Register(handler))
+	return l.await(ctx, l.slotsIn(l.handlers, handler, false))
 }
 
 // AcquireStatement is Acquire for a statement outside the transactions of messages.
@@ -256,14 +259,7 @@ type heldShare struct {
 
 // AcquireRetry is Acquire for a held message.
 func (l *Limiter) AcquireRetry(ctx context.Context, handler string) (release func(), err error) {
-	l.mu.Lock()
-	slots := l.retries.handlers[handler]
-	if slots == nil {
-		slots = &handlerSlots{forRetries: true}
-		l.retries.handlers[handler] = slots
-	}
-	l.mu.Unlock()
-	return l.await(ctx, slots)
+	return l.await(ctx, l.slotsIn(l.retries.handlers, handler, true))
 }
 
 // grantRetries hands free slots to retries, as far as their share allows.
