@@ -56,7 +56,7 @@ func (s *Store) noteServer(id int64) {
 // given time. A restarted server counts as another one.
 func (s *Store) IsDownOrReplaced(ctx context.Context, since time.Time) bool {
 	if s.lastServer.Load() == nil {
-		return s.isDown(ctx)
+		return s.IsDown(ctx)
 	}
 	ctx, cancel := healthCheckContext(ctx)
 	defer cancel()
