@@ -254,13 +254,13 @@ func (t *Table) Transition(ctx context.Context, tx Tx, key Row, column string, f
 
 	// The second condition makes every row that matches one that changes, so that
 	// MySQL counts the same with clientFoundRows and without.
-	res, err := tx.ExecContext(ctx, d.Rebind("UPDATE "+table+" SET "+state+" = ?"+where+
-		" AND "+state+" = ? AND "+state+" <> ?"), slices.Concat([]any{to}, values, []any{from, to})...)
+	rows, err := sqldb.RowsAffected(tx.ExecContext(ctx, d.Rebind("UPDATE "+table+" SET "+state+" = ?"+where+
+		" AND "+state+" = ? AND "+state+" <> ?"), slices.Concat([]any{to}, values, []any{from, to})...))
 	if err != nil {
 		return 0, err
 	}
-	if rows, err := res.RowsAffected(); err != nil || rows > 0 {
-		return Applied, err
+	if rows > 0 {
+		return Applied, nil
 	}
 	query := "SELECT COUNT(*) FROM " + table + where + " AND " + state + " = ?"
 	if d == sqldb.MySQL {

@@ -3,6 +3,7 @@ package write_test
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -174,6 +175,24 @@ func TestTransition(t *testing.T) {
 			f.exec("ALTER TABLE `order` MODIFY status varchar(100) COLLATE utf8mb4_general_ci")
 			f.upsert(write.Row{"shop": 1, "id": "7", "status": "PAID"})
 			f.transition(write.AlreadyThere, f.db, "paid", "PAID")
+		}
+	})
+}
+
+// uncountedTx runs its statements, but cannot say how many rows they have affected.
+type uncountedTx struct{ write.Tx }
+
+func (u uncountedTx) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	_, err := u.Tx.ExecContext(ctx, query, args...)
+	return driver.ResultNoRows, err
+}
+
+func TestTransitionHasNoResultIfItsRowsCannotBeCounted(t *testing.T) {
+	each(t, func(f fixture) {
+		_, want := driver.ResultNoRows.RowsAffected()
+		result, err := f.orders.Transition(f.Context(), uncountedTx{f.db}, write.Row{"shop": 1, "id": "7"}, "status", "placed", "paid")
+		if result != 0 || err == nil || err.Error() != want.Error() {
+			f.Errorf("result %v with error %v, want none with %v", result, err, want)
 		}
 	})
 }
