@@ -47,8 +47,8 @@ func (in *instance) plainChain(
 		},
 		users,
 		[]message.HandlerMiddleware{
-			deduplication,
 			testdb.Must(middleware.NewPartitioning(app.Entity))(s.t),
+			deduplication,
 		})
 }
 
