@@ -222,5 +222,8 @@ func TestShopReshardsWithAPause(t *testing.T) {
 		s.moveConsumers(func(r *route) { r.secondClient = true })
 		s.producer = s.publisherOf(s.connectByURL("stock", moreShards))
 		s.publishSalesAndStates("resharded")
+		s.settle()
+		// Some entities now have another partition than the one in which they have failed, so poisoned asks for this flag.
+		s.repair(s.stock, "requeue --all --partitioner murmur2")
 	})
 }
