@@ -164,8 +164,9 @@ func (s *shop) act(action, id string, flags ...string) {
 	s.actions = append(s.actions, action)
 	for deadline := time.Now().Add(commandLimit); ; {
 		out, err := s.runHeld(append([]string{action, id, "--note", "as the manual says", "--yes", "--json"}, flags...)...)
-		require.NoError(s, err, "held %s: %s", action, out)
+		// The exit code is 1 if held has left the message alone.
 		if !strings.Contains(out, `"left_alone":1`) {
+			require.NoError(s, err, "held %s: %s", action, out)
 			require.Contains(s, out, `"changed":1`)
 			return
 		}
