@@ -44,7 +44,7 @@ type phase struct {
 }
 
 var (
-	canary         = phase{name: "a canary", run: runCanary, shows: "count by (job) (up == 1) > count by (job) (" + shareMetric + ")"}
+	canary         = phase{name: "a canary", run: runCanary}
 	rollingDeploy  = phase{name: "a rolling deploy", run: runRollingDeploy}
 	killAndBacklog = phase{name: "a killed instance and a backlog", run: runKillAndBacklog}
 	databaseOutage = phase{name: "an outage of the database", run: runDatabaseOutage, hasErrors: true, logs: "database is not available"}
@@ -162,7 +162,7 @@ func (l *life) each(do func(*site)) {
 // start gives each instance a process, because the library warns of two handlers with one name in a process.
 func (l *life) start(s *site) { s.spawn(l.program) }
 
-// One instance runs the last release, which reports no share, and one the code under test.
+// One instance runs the last release, and one the code under test. The alerts add up the shares of both.
 func runCanary(l *life) {
 	l.each(func(s *site) {
 		s.spawn(l.releasedProgram)
@@ -170,6 +170,8 @@ func runCanary(l *life) {
 	})
 	l.sleepUntil(1)
 	l.each(func(s *site) {
+		released := s.instances[len(s.instances)-1]
+		s.awaitSeries(shareMetric+`{instance="`+released.Address+`"}`, 1) // Prometheus has seen the canary.
 		s.stopOldest()
 		l.start(s)
 		s.stopOldest()
