@@ -13,6 +13,7 @@ import (
 
 	"github.com/ThreeDotsLabs/watermill/message"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -88,10 +89,7 @@ func (f *feed) finished(m queued) queued {
 func (f *feed) free(m *row) {
 	f.pendingBytes.Add(-int64(m.size()))
 	f.pending.Add(-1)
-	select {
-	case f.progress <- struct{}{}:
-	default:
-	}
+	async.Offer(f.progress, struct{}{})
 }
 
 // deliver passes messages to the handlers. It returns when all messages that were read are acknowledged, or when

@@ -107,10 +107,7 @@ func (t *tracker) markReleased(out Output) {
 	delete(t.unsettled, out.id())
 	t.released[out.Entity] = time.Now()
 	t.pending.releases = append(t.pending.releases, out.id())
-	select {
-	case t.hurry <- struct{}{}:
-	default:
-	}
+	async.Offer(t.hurry, struct{}{})
 }
 
 func (t *tracker) markRewriteFailed(r rewrite) {

@@ -141,10 +141,7 @@ func (p *Poller) report(found []*Watch, trustedUntil time.Time) {
 	p.trustedUntil = trustedUntil
 	for _, w := range found {
 		delete(p.asleep, w)
-		select {
-		case w.found <- struct{}{}:
-		default:
-		}
+		async.Offer(w.found, struct{}{})
 	}
 }
 
