@@ -327,12 +327,12 @@ func (tx *Tx) taggedRow() []any {
 }
 
 // tagVisible reports whether db sees the transaction's row with its tag not raised.
-func (tx *Tx) tagVisible(ctx context.Context, db rowQuerier) (bool, error) {
+func (tx *Tx) tagVisible(ctx context.Context, db sqldb.Querier) (bool, error) {
 	return tx.hasTag(ctx, db, tx.tag)
 }
 
 // hasTag reports whether db sees the transaction's row with the given tag.
-func (tx *Tx) hasTag(ctx context.Context, db rowQuerier, tag int64) (has bool, err error) {
+func (tx *Tx) hasTag(ctx context.Context, db sqldb.Querier, tag int64) (has bool, err error) {
 	err = db.QueryRowContext(ctx, tx.store.db.Bind(countTagged), append(tx.taggedRow(), tag)...).Scan(&has)
 	return has, err
 }

@@ -157,7 +157,7 @@ const (
 
 // WithinSizeLimit calls insert, and returns ErrUnstorable if the row is too large. A server closes the connection on an
 // oversized statement, which would otherwise be mistaken for an outage.
-func (t *Table) WithinSizeLimit(ctx context.Context, db rowQuerier, row Row, insert func() error) error {
+func (t *Table) WithinSizeLimit(ctx context.Context, db sqldb.Querier, row Row, insert func() error) error {
 	size := row.size()
 	if size < smallRow {
 		return insert()
@@ -183,7 +183,7 @@ func (t *Table) WithinSizeLimit(ctx context.Context, db rowQuerier, row Row, ins
 
 // sizeLimit returns the bytes that one statement may have. It asks MySQL each time, so that raising the limit needs no
 // restart.
-func (t *Table) sizeLimit(ctx context.Context, db rowQuerier) (limit int, remedy string, err error) {
+func (t *Table) sizeLimit(ctx context.Context, db sqldb.Querier) (limit int, remedy string, err error) {
 	switch t.db.Dialect {
 	case sqldb.MySQL:
 		err = db.QueryRowContext(ctx, "SELECT @@global.max_allowed_packet").Scan(&limit)
@@ -198,7 +198,7 @@ func (t *Table) sizeLimit(ctx context.Context, db rowQuerier) (limit int, remedy
 // Statements that update a held message with what has been learnt since it was stored.
 
 // Rekey sets the key of a message, and reports whether that changed a row.
-func (t *Table) Rekey(ctx context.Context, db Execer, h Message, key string) (bool, error) {
+func (t *Table) Rekey(ctx context.Context, db sqldb.Querier, h Message, key string) (bool, error) {
 	query := t.db.Bind("UPDATE {held_messages} SET message_key = ?" + whereIdentity(t.db.Dialect))
 	return changedRow(db.ExecContext(ctx, query, h.identityArgs(sqldb.EncodeKey(key))...))
 }
