@@ -70,6 +70,16 @@ func Short(s string, limit int) string {
 	return Line(s)
 }
 
+// ShellWord quotes a name, if necessary, for a command that the operator may paste into a shell. An empty name
+// stays empty.
+func ShellWord(name string) string {
+	const harmless = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-.:/"
+	if strings.Trim(name, harmless) == "" {
+		return name
+	}
+	return "'" + strings.ReplaceAll(name, "'", `'\''`) + "'"
+}
+
 // WriteJSON writes v as one line. It escapes what [Visible] replaces: encoding/json leaves C1 controls and direction
 // marks as they are, and they would steer the terminal of whoever reads the output. The decoded value is the same.
 func WriteJSON(w io.Writer, v any) error {
