@@ -24,11 +24,23 @@ func decodePayment(text []byte) error {
 	var payment struct {
 		Amount int `json:"amount"`
 		Rate   int `json:"rate"`
+		Fees   []struct {
+			Amount int `json:"amount"`
+		} `json:"fees"`
 	}
 	return json.Unmarshal(text, &payment)
 }
 
-func decodesPayload(msg *message.Message) error { return decodePayment(msg.Payload) }
+// decodesPayload takes a payload with or without an envelope.
+func decodesPayload(msg *message.Message) error {
+	var envelope struct {
+		Data json.RawMessage `json:"data"`
+	}
+	if json.Unmarshal(msg.Payload, &envelope) == nil && envelope.Data != nil {
+		return decodePayment(envelope.Data)
+	}
+	return decodePayment(msg.Payload)
+}
 
 // paymentsWith returns n events of as many orders, each with the payload.
 func paymentsWith(prefix, payload string, n int) []*message.Message {
@@ -42,10 +54,14 @@ func paymentsWith(prefix, payload string, n int) []*message.Message {
 func TestBurstOfUndecodableEventsDelaysHealthyOnesBySeconds(t *testing.T) {
 	t.Parallel()
 	for name, payload := range map[string]string{
-		"a wrong type":  `{"amount": "12.50"}`,
-		"encoded twice": `"{\"amount\": 12}"`,
-		"cut off":       `{"amount": 12`,
-		"plain text":    "amount=12",
+		"a wrong type":   `{"amount": "12.50"}`,
+		"a fraction":     `{"amount": 12.50}`,
+		"in a list":      `{"amount": 12, "fees": [{"amount": 1}, {"amount": true}]}`,
+		"in an envelope": `{"id": 7, "data": {"amount": {"value": 12}}}`,
+		"a list":         `[{"amount": 12}]`,
+		"encoded twice":  `"{\"amount\": 12}"`,
+		"cut off":        `{"amount": 12`,
+		"plain text":     "amount=12",
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
 			var healthy atomic.Int32
@@ -127,13 +143,18 @@ func TestFailuresThatMayBeAnOutageAreNoBurst(t *testing.T) {
 		payload string
 		err     error
 	}{
-		"a new column is NOT NULL":       {goodPayment, &pgconn.PgError{Code: "23502"}},
-		"an error page, and XML":         {"<payment/>", decodePayment([]byte(errorPage))},
-		"no response, and no payload":    {"", decodePayment(nil)},
-		"an error in JSON, and binary":   {"\x08\x0c", decodePayment([]byte(`{"rate": "unavailable"}`))},
-		"an error in JSON":               {goodPayment, decodePayment([]byte(`{"rate": "unavailable"}`))},
-		"broken JSON within the payload": {`{"data": "{\"amount\": 1"}`, decodePayment([]byte(`{"amount": 1`))},
-		"a response of another kind":     {goodPayment, decodePayment([]byte("[]"))},
+		"a new column is NOT NULL":         {goodPayment, &pgconn.PgError{Code: "23502"}},
+		"an error page, and XML":           {"<payment/>", decodePayment([]byte(errorPage))},
+		"no response, and no payload":      {"", decodePayment(nil)},
+		"an error in JSON, and binary":     {"\x08\x0c", decodePayment([]byte(`{"rate": "unavailable"}`))},
+		"an error in JSON":                 {goodPayment, decodePayment([]byte(`{"rate": "unavailable"}`))},
+		"an error with the event's member": {goodPayment, decodePayment([]byte(`{"amount": "unavailable"}`))},
+		"a response with another number":   {goodPayment, decodePayment([]byte(`{"amount": 0.5}`))},
+		"an error in JSON, and a list":     {"[12]", decodePayment([]byte(`{"rate": "unavailable"}`))},
+		"an error with the event's text":   {`{"rate": "flat"}`, decodePayment([]byte(`{"rate": "unavailable"}`))},
+		"an error in place of a list":      {goodPayment, json.Unmarshal([]byte(`{"error": "busy"}`), new([]int))},
+		"broken JSON within the payload":   {`{"data": "{\"amount\": 1"}`, decodePayment([]byte(`{"amount": 1`))},
+		"a response of another kind":       {goodPayment, decodePayment([]byte("[]"))},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
 			r.start(failsWith(outage.err), chain{r.failureHandling(), r.concurrency(4)})

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"regexp"
 	"strings"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
@@ -31,7 +32,7 @@ func (f *Failure) DecodedText(payload []byte) DecodedText {
 	if syntax, ok := errors.AsType[*json.SyntaxError](f.Err); ok {
 		return textWithSyntaxError(syntax, payload)
 	}
-	if mismatch, ok := errors.AsType[*json.UnmarshalTypeError](f.Err); ok && json.Valid(payload) {
+	if mismatch, ok := errors.AsType[*json.UnmarshalTypeError](f.Err); ok {
 		return textWithMismatch(mismatch, payload)
 	}
 	return UnknownText
@@ -63,12 +64,33 @@ func textWithSyntaxError(syntax *json.SyntaxError, payload []byte) DecodedText {
 	}
 }
 
-// textWithMismatch looks for the member's name anywhere in an object, because a handler may decode only a part of its
-// payload, such as the data in an envelope.
+// firstTokens matches the first token of each kind of value that a [json.UnmarshalTypeError] names. The error's offset is
+// the end of that token.
+var firstTokens = map[string]string{
+	"string": `"(\\.|[^"\\])*"`, "number": `[-\d][-+.\deE]*`, "bool": `(true|false)`, "array": `\[`, "object": `\{`,
+}
+
+// textWithMismatch looks for the offending value in the payload, by its name, kind and offset. The name is not enough,
+// because an API's error may have a member "status" or "id" too.
 func textWithMismatch(mismatch *json.UnmarshalTypeError, payload []byte) DecodedText {
-	member, _, _ := strings.Cut(mismatch.Field, ".")
-	if !beginsWith(payload, "{") || member != "" && bytes.Contains(payload, []byte(`"`+member)) {
-		return Payload
+	kind, literal, _ := strings.Cut(mismatch.Value, " ") // as in "string" or "number 12.5"
+	name := mismatch.Field[strings.LastIndexByte(mismatch.Field, '.')+1:]
+	before := `"` + regexp.QuoteMeta(name) + `"\s*:`
+	if name == "" {
+		before = "^"
+	}
+	value, err := regexp.Compile(before + `\s*` + firstTokens[kind])
+	// An object where a list is expected says nothing: most payloads are objects, and so are most errors of APIs.
+	if err != nil || name == "" && kind == "object" {
+		return UnknownText
+	}
+	for _, span := range value.FindAllIndex(payload, -1) {
+		// The decoded text may begin within the payload, as the data in an envelope does.
+		start := span[1] - int(mismatch.Offset)
+		isAtOffset := start == 0 || start > 0 && start < span[0] && bytes.ContainsAny(payload[start:start+1], "{[")
+		if isAtOffset && bytes.HasSuffix(payload[:span[1]], []byte(literal)) {
+			return Payload
+		}
 	}
 	return UnknownText
 }
