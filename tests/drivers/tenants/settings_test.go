@@ -1,0 +1,121 @@
+package tenants_test
+
+import (
+	"cmp"
+	"context"
+	"sync/atomic"
+	"testing"
+
+	"github.com/ThreeDotsLabs/watermill/message"
+	"github.com/stretchr/testify/assert"
+
+	"github.com/watermillidempotent/watermill-idempotent/middleware"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
+	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
+)
+
+// These tests check that a pool's hook and the settings of a transaction group's handlers do not disturb each other.
+
+const setUser = "SELECT set_config('app.user_id', 'ann', true)"
+
+// placeInGroup returns how many messages have run before msg in its transaction.
+func (c *cell) placeInGroup(msg *message.Message) int {
+	count, _ := c.firstIn.LoadOrStore(middleware.Tx(msg.Context()), new(atomic.Int64))
+	return int(count.(*atomic.Int64).Add(1) - 1)
+}
+
+func TestEachHandlerOfAGroupRunsAsItsTenantBesideAHook(t *testing.T) {
+	t.Parallel()
+	// Each of these handlers returns the context for its next statement, and the tenant that it expects there.
+	for name, begin := range map[string]func(ctx context.Context, c *cell, place int) (context.Context, string, error){
+		"it sets a user first": func(ctx context.Context, c *cell, place int) (context.Context, string, error) {
+			ctx = withTenant(ctx, c.tenants[1+place%2])
+			_, err := c.db.query(ctx, setUser)
+			return ctx, tenantOf(ctx), err
+		},
+		"it sets a user first, without a context": func(ctx context.Context, c *cell, _ int) (context.Context, string, error) {
+			_, err := middleware.Tx(ctx).ExecContext(context.Background(), setUser)
+			return ctx, tenantOf(ctx), err
+		},
+		"it sets another tenant, without a context": func(ctx context.Context, c *cell, _ int) (context.Context, string, error) {
+			_, err := middleware.Tx(ctx).ExecContext(context.Background(), c.set(c.tenants[3], forTransaction))
+			return ctx, c.tenants[3], err
+		},
+		"the first one replaces the hook's tenant": func(ctx context.Context, c *cell, place int) (context.Context, string, error) {
+			ctx = withTenant(ctx, c.tenants[1])
+			if place > 0 {
+				return ctx, c.tenants[1], nil
+			}
+			err := c.check(ctx, c.db.query, "first handler", c.tenants[1])
+			_, setErr := c.db.query(ctx, c.set(c.tenants[3], forTransaction))
+			return ctx, c.tenants[3], cmp.Or(err, setErr)
+		},
+	} {
+		for _, setting := range []string{"app.tenant", "role"} {
+			t.Run(name+"/"+setting, func(t *testing.T) {
+				t.Parallel()
+				c := &cell{site: newSite(t, technique{byHook, setting, "PrepareConn"}, joinPool)}
+				c.makeStoreSetItsRole(t)
+				plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10),
+					middleware.RejectStale(ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")))
+				runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+					router.AddMiddleware(c.alternateTenants())
+					router.AddConsumerHandler("shipping", "orders", broker, func(msg *message.Message) error {
+						place := c.placeInGroup(msg)
+						c.hasShared.CompareAndSwap(false, place > 1)
+						ctx, tenant, err := begin(msg.Context(), c, place)
+						return cmp.Or(err, c.check(ctx, c.db.query, "handler", tenant))
+					})
+				}, c.hasShared.Load)
+				assert.Empty(t, c.wrong)
+			})
+		}
+	}
+}
+
+func TestHookLeavesTheTenantThatASetBasedHandlerHasSet(t *testing.T) {
+	t.Parallel()
+	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+	handle := middleware.Batch(func(ctx context.Context, msgs []*message.Message) error {
+		c.hasShared.CompareAndSwap(false, len(msgs) > 1)
+		_, err := c.db.query(ctx, c.set(c.tenants[3], forTransaction))
+		for _, msg := range msgs {
+			err = cmp.Or(err, c.check(msg.Context(), c.db.query, "handler", c.tenants[3]))
+		}
+		return err
+	})
+	plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
+	runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+		router.AddMiddleware(c.alternateTenants())
+		router.AddConsumerHandler("stock", "orders", broker, handle)
+	}, c.hasShared.Load)
+	assert.Empty(t, c.wrong)
+}
+
+func TestHookFollowsEachMessageOfASetBasedHandlerThatSetsItsUser(t *testing.T) {
+	t.Parallel()
+	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+	handle := middleware.Batch(func(_ context.Context, msgs []*message.Message) (err error) {
+		c.hasShared.CompareAndSwap(false, len(msgs) > 1)
+		for i, msg := range msgs {
+			ctx := withTenant(msg.Context(), c.tenants[1+i%2])
+			checkErr := c.check(ctx, c.db.query, "handler", tenantOf(ctx))
+			_, setErr := c.db.query(ctx, setUser)
+			err = cmp.Or(err, checkErr, setErr)
+		}
+		return err
+	})
+	runWaves(t, middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder()), handle, c.hasShared.Load)
+	assert.Empty(t, c.wrong)
+}
+
+// alternateTenants returns a middleware that puts two tenants into the messages' contexts in turn.
+func (c *cell) alternateTenants() message.HandlerMiddleware {
+	var calls atomic.Int64
+	return func(next message.HandlerFunc) message.HandlerFunc {
+		return func(msg *message.Message) ([]*message.Message, error) {
+			msg.SetContext(withTenant(msg.Context(), c.tenants[1+calls.Add(1)%2]))
+			return next(msg)
+		}
+	}
+}
