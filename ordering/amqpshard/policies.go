@@ -20,6 +20,7 @@ import (
 	amqp "github.com/rabbitmq/amqp091-go"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
+	"github.com/watermillidempotent/watermill-idempotent/ordering"
 )
 
 const (
@@ -198,9 +199,11 @@ func queuesRequest(ctx context.Context, config Config, names []string) (*http.Re
 
 func parseManagementURL(text string) (*url.URL, error) {
 	address, err := url.Parse(text) // This error is not returned, because it would show the password.
-	isValid := err == nil && address.Host != "" && (address.Scheme == "http" || address.Scheme == "https")
-	return address, checkOption(isValid,
-		"Config.ManagementURL is no http:// or https:// URL; special characters of a password must be percent-encoded")
+	if err != nil || address.Host == "" || address.Scheme != "http" && address.Scheme != "https" {
+		return nil, fmt.Errorf("%w: amqpshard.Config.ManagementURL is no http:// or https:// URL; "+
+			"special characters of a password must be percent-encoded", ordering.ErrInvalidOption)
+	}
+	return address, nil
 }
 
 // managementTLS derives the TLS settings for the management API on host from those of the AMQP connections.

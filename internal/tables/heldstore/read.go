@@ -72,9 +72,12 @@ func (t *Table) Lane(ctx context.Context, handler, entity string, limit int) ([]
 	if err != nil || len(sizes) == 0 {
 		return nil, err
 	}
-	fitting := 0
-	for bytes := int64(0); fitting < len(sizes) && bytes < maxHeldBytes; fitting++ {
-		bytes += sizes[fitting]
+	var fitting, bytes int64
+	for _, size := range sizes {
+		if bytes < maxHeldBytes {
+			fitting++
+			bytes += size
+		}
 	}
 	return t.read(ctx, handler, from, name, entity, fitting)
 }
