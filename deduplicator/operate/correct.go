@@ -10,6 +10,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/audit"
 	"github.com/watermillidempotent/watermill-idempotent/internal/tables/heldstore"
@@ -62,7 +63,7 @@ func correct(ctx context.Context, store *deduplicator.Store, f Filter, by author
 }
 
 func refusedIfPassed(err error) error {
-	if executor.Wraps[*heldstore.SequenceError](err) {
+	if errs.Wraps[*heldstore.SequenceError](err) {
 		return fmt.Errorf("%w: %w; publish the correction as a new event", ErrRefused, err)
 	}
 	return err

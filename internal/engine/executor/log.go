@@ -49,11 +49,11 @@ const (
 // SourceOf classifies the error of a job that has to wait.
 func SourceOf(err error) WaitSource {
 	switch {
-	case Wraps[Refusal](err):
+	case errs.Wraps[Refusal](err):
 		return ""
 	case sqldb.Deadlock(err):
 		return SourceDeadlocks
-	case errors.Is(err, core.ErrUnavailable) && !core.Raised(err, core.ErrUnavailable) && !Wraps[*guardError](err):
+	case errors.Is(err, core.ErrUnavailable) && !core.Raised(err, core.ErrUnavailable) && !errs.Wraps[*guardError](err):
 		return SourceHandler
 	case sqldb.Locked(err), errors.Is(err, core.ErrLocked):
 		return SourceLocks

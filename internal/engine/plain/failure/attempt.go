@@ -106,7 +106,7 @@ func (d *delivery) judge(t *plain.Try, returned error) verdict {
 	failure := executor.MiddlewareFailure(err)
 	asked, decoded := failure.Retry, failure.DecodedText(t.Arrived.Payload)
 	v := verdict{isPermanent: plain.IsPermanent(err), delay: min(max(asked.RetryAfter, asked.Rest), longestDelay)}
-	v.restsHandler = executor.Wraps[*errs.RestError](err)
+	v.restsHandler = errs.Wraps[*errs.RestError](err)
 	// If a parent row is missing, another topic is probably late, and the next messages will fail too.
 	v.isBadData = asked.Class == scheduler.Data && decoded != executor.OtherText && !sqldb.MissingParent(err)
 	v.isUndecodable = v.delay == 0 && decoded == executor.Payload

@@ -13,6 +13,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/async"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/prefetch"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/text"
@@ -23,7 +24,7 @@ import (
 // timeout is excused only if the database is down, because a message can cause one in every delivery.
 func Filter(err error) (isPoison bool) {
 	// The library's own middlewares have marked a conflict in the message's transaction, so this one is an earlier middleware's.
-	isConflict := executor.IsPassingConflict(err) && !executor.Wraps[*executor.OwnError](err)
+	isConflict := executor.IsPassingConflict(err) && !errs.Wraps[*executor.OwnError](err)
 	isPoison = plain.IsPoison(err) && !isConflict
 	switch {
 	case err == nil, isPoison, plain.IsBlameless(err):

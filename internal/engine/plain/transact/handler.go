@@ -16,6 +16,7 @@ import (
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/executor"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain"
 	"github.com/watermillidempotent/watermill-idempotent/internal/engine/plain/foreign"
+	"github.com/watermillidempotent/watermill-idempotent/internal/errs"
 	"github.com/watermillidempotent/watermill-idempotent/internal/routerbind"
 	"github.com/watermillidempotent/watermill-idempotent/internal/scheduler"
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
@@ -285,7 +286,7 @@ func (h *handler) errorFor(c *call, result executor.Result) (err error) {
 	switch {
 	case result.Status.IsDurable():
 		return nil
-	case result.Status == executor.Unavailable && executor.Wraps[executor.Refusal](result.Err):
+	case result.Status == executor.Unavailable && errs.Wraps[executor.Refusal](result.Err):
 		err = plain.LoggedRefusal(result.Err)
 	case result.Status == executor.Unavailable && errors.Is(result.Err, core.ErrUnavailable):
 		err = plain.Blameless(result.Err)
