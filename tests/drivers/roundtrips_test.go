@@ -35,6 +35,7 @@ type mode struct {
 	options   []middleware.PluginOption
 	outputs   int
 	plain     bool // The plain middlewares take the plugin's place.
+	retries   bool // NewFailureHandling precedes them.
 	stale     bool // NewStaleRejection follows NewDeduplication.
 	between   bool // Another middleware stands between those two.
 	duplicate bool // Every message is the first one again.
@@ -67,6 +68,7 @@ func modes() []mode {
 		{name: "a duplicate of stale rejection", plain: true, stale: true, duplicate: true, mixed: true, ordinary: 4, pipelined: 3},
 		{name: "a replay of stale rejection", plain: true, stale: true, duplicate: true, ordinary: 1, pipelined: 1},
 		{name: "plain with an output", plain: true, outputs: 1, ordinary: 5, pipelined: 4},
+		{name: "failure handling with an output", plain: true, retries: true, outputs: 1, ordinary: 5, pipelined: 3},
 	}
 }
 
@@ -170,6 +172,9 @@ func (m mode) perMessage(t *testing.T, store *deduplicator.Store, counter *atomi
 		options := []middleware.DeduplicationOption{middleware.Outbox(deduplicator.NewOutbox(store, sink))}
 		for _, option := range m.options {
 			options = append(options, option.(middleware.DeduplicationOption)) //nolint:forcetypeassert // See modes.
+		}
+		if m.retries {
+			handler.AddMiddleware(testdb.Must(middleware.NewFailureHandling(store, sink, nil, "poison"))(t))
 		}
 		handler.AddMiddleware(testdb.Must(middleware.NewDeduplication(store, deduplicator.FromUUID(), options...))(t))
 		if m.between {

@@ -3,6 +3,7 @@ package transact
 import (
 	"cmp"
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"sync"
@@ -114,7 +115,7 @@ func (h *handler) callAndStoreOutputs(next message.HandlerFunc) message.HandlerF
 		ctx := msg.Context()
 		c := callFrom(ctx)
 		c.tx, _ = sqldb.TxFromContext(ctx)
-		c.versioned, c.isAdmitted = nil, core.IsAdmitted(ctx)
+		c.versioned, c.isAdmitted = nil, core.TxOf(ctx).Admitted()
 		c.failure.Store(nil)
 		// Log after next has run, because only then is it known whether stale rejection joins the transaction.
 		defer h.startLine.Do(func() { h.logStart(c) })
@@ -143,10 +144,20 @@ func (h *handler) callAndStoreOutputs(next message.HandlerFunc) message.HandlerF
 		if err != nil {
 			return nil, err
 		}
-		return nil, joindb.BetweenSavepoints(ctx, func() error {
-			return h.Outbox.Publish(ctx, c.tx, h.executor.Route.PublishTopic, outputs...)
-		})
+		return nil, joindb.BetweenSavepoints(ctx, func() error { return h.storeOutputs(ctx, c.tx, outputs) })
 	}
+}
+
+// storeOutputs sends the inserts with the COMMIT if the driver can. A commit ignores the message's timeout, so the
+// transaction also needs a lock timeout, in case the outbox is locked. On Citus, none reaches the workers.
+func (h *handler) storeOutputs(ctx context.Context, tx *sql.Tx, outputs []*message.Message) error {
+	topic, own := h.executor.Route.PublishTopic, core.TxOf(ctx)
+	if !core.CanEndWith(own) || !core.LimitsLockWaits(own) || sqldb.IsCitus(h.Policy.Store.Database()) {
+		return h.Outbox.Publish(ctx, tx, topic, outputs...)
+	}
+	inserts, err := outbox.PublishLast(ctx, h.executor.Outbox, tx, topic, outputs)
+	core.EndWith(own, inserts)
+	return err
 }
 
 func (h *handler) logStart(c *call) {
