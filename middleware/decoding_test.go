@@ -57,7 +57,7 @@ func TestBurstOfUndecodableEventsDelaysHealthyOnesBySeconds(t *testing.T) {
 		"a wrong type":   `{"amount": "12.50"}`,
 		"a fraction":     `{"amount": 12.50}`,
 		"in a list":      `{"amount": 12, "fees": [{"amount": 1}, {"amount": true}]}`,
-		"in an envelope": `{"id": 7, "data": {"amount": {"value": 12}}}`,
+		"in an envelope": `{"id": 7, "data": {"rate": 1, "amount": {"value": 12}}}`,
 		"a list":         `[{"amount": 12}]`,
 		"encoded twice":  `"{\"amount\": 12}"`,
 		"cut off":        `{"amount": 12`,
@@ -143,18 +143,19 @@ func TestFailuresThatMayBeAnOutageAreNoBurst(t *testing.T) {
 		payload string
 		err     error
 	}{
-		"a new column is NOT NULL":         {goodPayment, &pgconn.PgError{Code: "23502"}},
-		"an error page, and XML":           {"<payment/>", decodePayment([]byte(errorPage))},
-		"no response, and no payload":      {"", decodePayment(nil)},
-		"an error in JSON, and binary":     {"\x08\x0c", decodePayment([]byte(`{"rate": "unavailable"}`))},
-		"an error in JSON":                 {goodPayment, decodePayment([]byte(`{"rate": "unavailable"}`))},
-		"an error with the event's member": {goodPayment, decodePayment([]byte(`{"amount": "unavailable"}`))},
-		"a response with another number":   {goodPayment, decodePayment([]byte(`{"amount": 0.5}`))},
-		"an error in JSON, and a list":     {"[12]", decodePayment([]byte(`{"rate": "unavailable"}`))},
-		"an error with the event's text":   {`{"rate": "flat"}`, decodePayment([]byte(`{"rate": "unavailable"}`))},
-		"an error in place of a list":      {goodPayment, json.Unmarshal([]byte(`{"error": "busy"}`), new([]int))},
-		"broken JSON within the payload":   {`{"data": "{\"amount\": 1"}`, decodePayment([]byte(`{"amount": 1`))},
-		"a response of another kind":       {goodPayment, decodePayment([]byte("[]"))},
+		"a new column is NOT NULL":            {goodPayment, &pgconn.PgError{Code: "23502"}},
+		"an error page, and XML":              {"<payment/>", decodePayment([]byte(errorPage))},
+		"no response, and no payload":         {"", decodePayment(nil)},
+		"an error in JSON, and binary":        {"\x08\x0c", decodePayment([]byte(`{"rate": "unavailable"}`))},
+		"an error in JSON":                    {goodPayment, decodePayment([]byte(`{"rate": "unavailable"}`))},
+		"an error with the event's member":    {goodPayment, decodePayment([]byte(`{"amount": "unavailable"}`))},
+		"a response with another number":      {goodPayment, decodePayment([]byte(`{"amount": 0.5}`))},
+		"an error in JSON, and a list":        {"[12]", decodePayment([]byte(`{"rate": "unavailable"}`))},
+		"an error with the event's text":      {`{"rate": "flat"}`, decodePayment([]byte(`{"rate": "unavailable"}`))},
+		"an error in place of a list":         {goodPayment, json.Unmarshal([]byte(`{"error": "busy"}`), new([]int))},
+		"an error that begins like the event": {`{"fees": {"a": 1}}`, decodePayment([]byte(`{"fees": {}}`))},
+		"broken JSON within the payload":      {`{"data": "{\"amount\": 1"}`, decodePayment([]byte(`{"amount": 1`))},
+		"a response of another kind":          {goodPayment, decodePayment([]byte("[]"))},
 	} {
 		virtualFailures(t, name, func(r *failureRig) {
 			r.start(failsWith(outage.err), chain{r.failureHandling(), r.concurrency(4)})

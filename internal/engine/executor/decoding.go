@@ -87,8 +87,12 @@ func textWithMismatch(mismatch *json.UnmarshalTypeError, payload []byte) Decoded
 	for _, span := range value.FindAllIndex(payload, -1) {
 		// The decoded text may begin within the payload, as the data in an envelope does.
 		start := span[1] - int(mismatch.Offset)
-		isAtOffset := start == 0 || start > 0 && start < span[0] && bytes.ContainsAny(payload[start:start+1], "{[")
-		if isAtOffset && bytes.HasSuffix(payload[:span[1]], []byte(literal)) {
+		if start < 0 || start > span[0] || start > 0 && !bytes.ContainsAny(payload[start:start+1], "{[") {
+			continue
+		}
+		// Likewise, many payloads and responses begin with {"data":{ or {"data":[.
+		isCommonStart := (kind == "object" || kind == "array") && string(bytes.TrimSpace(payload[start:span[0]])) == "{"
+		if !isCommonStart && bytes.HasSuffix(payload[:span[1]], []byte(literal)) {
 			return Payload
 		}
 	}
