@@ -9,6 +9,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/assert"
 
+	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
@@ -73,23 +74,34 @@ func TestEachHandlerOfAGroupRunsAsItsTenantBesideAHook(t *testing.T) {
 	}
 }
 
-func TestHookLeavesTheTenantThatASetBasedHandlerHasSet(t *testing.T) {
+func TestSettingForAWholeSetGivesNoMessageAWrongTenant(t *testing.T) {
 	t.Parallel()
-	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
-	handle := middleware.Batch(func(ctx context.Context, msgs []*message.Message) error {
-		c.hasShared.CompareAndSwap(false, len(msgs) > 1)
-		_, err := c.db.query(ctx, c.set(c.tenants[3], forTransaction))
-		for _, msg := range msgs {
-			err = cmp.Or(err, c.check(msg.Context(), c.db.query, "handler", c.tenants[3]))
-		}
-		return err
-	})
-	plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
-	runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
-		router.AddMiddleware(c.alternateTenants())
-		router.AddConsumerHandler("stock", "orders", broker, handle)
-	}, c.hasShared.Load)
-	assert.Empty(t, c.wrong)
+	for name, setsTenant := range map[string]bool{"a tenant": true, "a user": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+			setting, ownTenant := setUser, noTenant
+			if setsTenant {
+				setting, ownTenant = c.set(c.tenants[3], forTransaction), c.tenants[3]
+			}
+			handle := middleware.Batch(func(ctx context.Context, msgs []*message.Message) error {
+				c.hasShared.CompareAndSwap(false, len(msgs) > 1)
+				_, err := c.db.query(ctx, setting)
+				for _, msg := range msgs {
+					err = cmp.Or(err, c.check(msg.Context(), c.db.query, "handler", cmp.Or(ownTenant, tenantOf(msg.Context()))))
+				}
+				return err
+			})
+			plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
+			sent := runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+				router.AddMiddleware(c.alternateTenants())
+				router.AddConsumerHandler("stock", "orders", broker, handle)
+			}, c.hasShared.Load)
+			assert.Empty(t, c.wrong)
+			testdb.Want(t, c.store.DB(), sent, "SELECT COUNT(*) FROM processed_messages")
+			testdb.Want(t, c.store.DB(), 0, "SELECT COUNT(*) FROM held_messages")
+		})
+	}
 }
 
 func TestHookFollowsEachMessageOfASetBasedHandlerThatSetsItsUser(t *testing.T) {
