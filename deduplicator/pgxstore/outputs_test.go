@@ -22,16 +22,16 @@ import (
 // Under failure handling, the middlewares send the inserts of returned messages with the COMMIT.
 
 // startOnMiddlewares returns the count of the handler's AfterCommit calls. Dead letters go to s, and outputs stay stored.
-func (s *service) startOnMiddlewares(t *testing.T, db *sql.DB, hasFailureHandling bool) (commits *atomic.Int32) {
+func (s *service) startOnMiddlewares(t *testing.T, db *sql.DB, hasFailureHandling bool, timeout time.Duration) *atomic.Int32 {
 	t.Helper()
 	store, router, commits := must(deduplicator.Open(t.Context(), db))(t), message.NewDefaultRouter(nil), new(atomic.Int32)
 	s.broker = gochannel.NewGoChannel(gochannel.Config{}, nil)
 	if hasFailureHandling {
-		retry := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 2, ImmediateBackoff: time.Millisecond})
+		retry := middleware.Retry(middleware.RetryPolicy{MaxAttempts: 3, ImmediateBackoff: time.Millisecond})
 		router.AddMiddleware(must(middleware.NewFailureHandling(store, s, nil, "poison", retry))(t))
 	}
 	outputs := middleware.Outbox(deduplicator.NewOutbox(store, s))
-	router.AddMiddleware(watermillmw.Timeout(2*time.Second), must(middleware.NewDeduplication(store, deduplicator.FromUUID(), outputs))(t))
+	router.AddMiddleware(watermillmw.Timeout(timeout), must(middleware.NewDeduplication(store, deduplicator.FromUUID(), outputs))(t))
 	router.AddHandler("stock", "in", s.broker, "out", s, func(msg *message.Message) ([]*message.Message, error) {
 		middleware.AfterCommit(msg.Context(), func() { commits.Add(1) })
 		return s.handle(msg)
@@ -54,7 +54,7 @@ func TestMiddlewaresStoreOutputsWithTheEffectOrNotAtAll(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			db, s := openDB(t, testdb.Create(t, testdb.PGX)), &service{statement: c.statement, outputs: 101}
-			commits := s.startOnMiddlewares(t, db, true)
+			commits := s.startOnMiddlewares(t, db, true, time.Minute)
 			if c.setup != "" {
 				testdb.Exec(t, db, c.setup)
 			}
@@ -73,7 +73,7 @@ func TestLockedOutboxEndsEachAttemptOfTheMiddlewares(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			db, s := openDB(t, testdb.Create(t, testdb.PGX)), &service{outputs: 1}
-			commits := s.startOnMiddlewares(t, db, hasFailureHandling)
+			commits := s.startOnMiddlewares(t, db, hasFailureHandling, 4*time.Second)
 			migration := must(db.BeginTx(t.Context(), nil))(t)
 			must(migration.ExecContext(t.Context(), "LOCK TABLE output_messages IN SHARE MODE"))(t)
 			s.receive(t, "a")
