@@ -48,7 +48,8 @@ func TestJoinPoolKeepsTheContractBehindPgBouncer(t *testing.T) {
 			setup{entry: joinPool, size: 20, pgBouncer: true, mode: pgx.QueryExecModeExec},
 			setup{entry: joinPool, size: 20, pgBouncer: true, mode: pgx.QueryExecModeSimpleProtocol})
 	}
-	delete(all, sessionLockCase) // Closing a connection to PgBouncer releases no lock.
+	delete(all, sessionLockCase)    // Closing a connection to PgBouncer releases no lock.
+	delete(all, namedStatementCase) // PgBouncer's next client would find the name in use.
 	all.run(t, setups)
 }
 

@@ -195,7 +195,7 @@ var pgxCases = cases{
 		})
 	},
 
-	"a prepared statement's name is no command": func(s *shop) {
+	namedStatementCase: func(s *shop) {
 		s.runAndWant(outcome{taken: 1}, func(ctx context.Context, id int) error {
 			name := []string{"commit_reservation", "end2end", "start-job", "rollback.order"}[id%4]
 			return pgx.BeginFunc(ctx, s.joined, func(tx pgx.Tx) error {
@@ -503,3 +503,5 @@ func TestConcurrencyWarningNamesTheSettingOfItsPool(t *testing.T) {
 		assert.Equal(s, s.entry == joinDB, strings.Contains(warning, "never limit a sql.DB above a pgxpool"))
 	}}.run(t, []setup{{entry: joinPool, size: 4}, {entry: joinDB, size: 4}})
 }
+
+const namedStatementCase = "a prepared statement's name is no command"
