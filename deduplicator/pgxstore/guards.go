@@ -3,7 +3,6 @@ package pgxstore
 import (
 	"context"
 	"crypto/rand"
-	"database/sql/driver"
 	"errors"
 	"fmt"
 	"hash/maphash"
@@ -167,15 +166,6 @@ options:
 	// pgx calls the rewriter again, with the original arguments, and reports its error.
 	sent, values, _ = rewriter.RewriteQuery(ctx, c.Conn(), query, slices.Clone(args))
 	return sent, values
-}
-
-// noteTextOfSQL is noteText for the arguments of database/sql.
-func (c *conn) noteTextOfSQL(ctx context.Context, query string, args []driver.NamedValue) string {
-	values := make([]any, len(args))
-	for i, arg := range args {
-		values[i] = arg.Value
-	}
-	return c.noteText(ctx, query, values)
 }
 
 // copyFrom is [pgx.Conn.CopyFrom], whose types come from a statement that pgx prepares and never runs. pgx keeps that

@@ -33,7 +33,7 @@ func takeTurn(ctx context.Context, pool *pgxpool.Pool) (*turn, error) {
 	if taken == nil {
 		return nil, err
 	}
-	probe := &use{work: func(*pgx.Conn) error { return nil }} // The probe finds the connection, and has no statement.
+	probe := &use{work: func(*conn) error { return nil }} // The probe finds the connection, and has no statement.
 	err = taken.Send("", func() error {
 		err := probe.send(ctx, taken.Tx())
 		if isForeign(ctx, probe, err) || probe.conn != nil && probe.conn.pool != pool {
@@ -75,10 +75,10 @@ func (t *turn) send(ctx context.Context, request *use) error {
 	}
 	work := request.work
 	request.isOfPool = true
-	request.work = func(conn *pgx.Conn) error {
+	request.work = func(c *conn) error {
 		t.conn.types.Lock()
 		defer t.conn.types.Unlock()
-		return work(conn)
+		return work(c)
 	}
 	return t.Send(request.query, func() error { return request.send(ctx, t.Tx()) })
 }
@@ -121,8 +121,8 @@ func (t *turn) end(commit bool) error {
 func (t *turn) undoNested(ctx context.Context, statement string) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	err := t.send(ctx, &use{query: statement, work: func(conn *pgx.Conn) error {
-		_, err := conn.Exec(ctx, statement)
+	err := t.send(ctx, &use{query: statement, work: func(c *conn) error {
+		_, err := c.Conn().Exec(ctx, statement)
 		return err
 	}})
 	// If the error comes from the server, nothing more is needed: the server will refuse the step's commit.
