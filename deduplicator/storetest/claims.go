@@ -182,9 +182,7 @@ func (k *kit) changeStock(workers, messages int, crosswise bool) {
 		}()
 	}
 	for _, done := range all {
-		if err := await(k, "messages that change the same two rows", done); err != nil {
-			k.Error(err)
-		}
+		k.report(await(k, "messages that change the same two rows", done))
 	}
 }
 

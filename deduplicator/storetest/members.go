@@ -33,13 +33,9 @@ func suspects(k *kit) {
 	claim := k.claim("a\x00")
 	for _, want := range []int{1, 2, 3, 1} {
 		if want == 1 {
-			if err := core.StoreOf(k.store).Clear(k.Context(), claim); err != nil {
-				k.Error(err)
-			}
+			k.report(core.StoreOf(k.store).Clear(k.Context(), claim))
 		}
-		if err := core.StoreOf(k.store).MarkSuspect(k.Context(), claim); err != nil {
-			k.Error(err)
-		}
+		k.report(core.StoreOf(k.store).MarkSuspect(k.Context(), claim))
 		if times, err := core.StoreOf(k.store).Crashes(k.Context(), claim); times != want || err != nil {
 			k.Errorf("suspected %d times, want %d; error %v", times, want, err)
 		}

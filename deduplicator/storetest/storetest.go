@@ -135,6 +135,14 @@ func (k *kit) must(err error) {
 	}
 }
 
+// report fails the subtest if err is not nil, and lets it go on.
+func (k *kit) report(err error) {
+	k.Helper()
+	if err != nil {
+		k.Error(err)
+	}
+}
+
 // exec runs a statement outside any transaction. It names tables as for [sqldb.Database.Bind].
 func (k *kit) exec(statement string, args ...any) {
 	k.Helper()
