@@ -1,6 +1,7 @@
 package deduplicator
 
 import (
+	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -103,11 +104,8 @@ func TimeFromUUIDv7(key KeyFunc) TimeFunc {
 			return time.Time{}, extract.Failure(ErrTooOld,
 				errors.New("the key is not a UUID of version 7 (Normalize removes quotes, braces and urn:uuid:)"))
 		}
-		var milliseconds int64
-		for _, b := range raw[:6] {
-			milliseconds = milliseconds<<8 | int64(b)
-		}
-		return time.UnixMilli(milliseconds), nil
+		// The first 48 bits are the Unix time in milliseconds.
+		return time.UnixMilli(int64(binary.BigEndian.Uint64(raw) >> 16)), nil
 	}
 }
 
