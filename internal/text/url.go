@@ -34,12 +34,7 @@ func WithoutURLs(s string) string {
 }
 
 // Redacted returns err with [WithoutURLs] applied to its text. It is for errors that others log, such as the Router.
-func Redacted(err error) error {
-	if short := WithoutURLs(err.Error()); short != err.Error() {
-		return Reworded(err, short)
-	}
-	return err
-}
+func Redacted(err error) error { return withText(err, WithoutURLs(err.Error())) }
 
 // quotedID matches what precedes a scheme in a quoted key or entity. Each part of a composite key begins with its length.
 var quotedID = regexp.MustCompile(`(with key|recorded key|delete key|of message|entity) "(\d+:)?$`)
