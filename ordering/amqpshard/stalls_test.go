@@ -85,7 +85,8 @@ func TestOnlyAnIdleConsumerThatTheBrokerHasForgottenIsEnded(t *testing.T) {
 	}
 	require.ErrorIs(t, check(0), errForgotten, "the queue is missing")
 
-	require.NoError(t, declareQueue(ch, in.queue))
+	_, err = ch.QueueDeclare(in.queue, true, false, false, false, queueArguments)
+	require.NoError(t, err)
 	defer func() { _, _ = ch.QueueDelete(in.queue, false, false, false) }()
 	require.Eventually(t, func() bool { return check(0) != nil }, time.Minute, 10*time.Millisecond, "the queue is empty")
 
@@ -120,9 +121,10 @@ func TestWrongReportOfAnEmptyQueueDoesNoHarm(t *testing.T) {
 
 	t.Run("a live consumer goes on, and its queue has a leader", func(t *testing.T) {
 		in := intake{queue: "test." + rand.Text(), prefetch: 1}
-		require.NoError(t, declareQueue(ch, in.queue))
+		_, err := ch.QueueDeclare(in.queue, true, false, false, false, queueArguments)
+		require.NoError(t, err)
 		defer func() { _, _ = ch.QueueDelete(in.queue, false, false, false) }()
-		_, _, err := consume(conn, in)
+		_, _, err = consume(conn, in)
 		require.NoError(t, err)
 		subscriptions := new(prefetch.Subscriptions)
 		_, shared, err := subscriptions.Begin(t.Context(), "orders", 0)
