@@ -16,7 +16,6 @@ import (
 // handlerRow is a handler with all its instances.
 type handlerRow struct {
 	Name, Topic        string
-	Line               string // the SVG path of the throughput's sparkline
 	AMinute, Instances int
 	Backlog            backlog
 	Paused             bool
@@ -24,6 +23,8 @@ type handlerRow struct {
 	Waiting            int                 // instances whose messages wait, for a lock for example
 	OpenBreakers       int                 // instances whose circuit breaker is open
 	OpenKeys           membership.OpenKeys // open breakers of middleware.BreakerKey, on the instance that has the most
+
+	minutes [60]int // the message counts of the last hour
 }
 
 // Notice says why the handler does not run at full speed, or is empty.
@@ -120,59 +121,52 @@ func (c *console) overview(w http.ResponseWriter, r *http.Request, f *frame) err
 func runsHandler(i core.Instance) bool { return i.Alive() && i.Topic != "" }
 
 func handlerRows(instances []core.Instance, causes []Cause, paused []pause) (all []handlerRow) {
-	minutes := map[string][]int{}
+	rowOf := func(handler string) *handlerRow {
+		n := slices.IndexFunc(all, func(h handlerRow) bool { return h.Name == handler })
+		if n < 0 {
+			n = len(all)
+			all = append(all, handlerRow{Name: handler, Backlog: total(causes, handler)})
+		}
+		return &all[n]
+	}
 	for _, i := range instances {
 		if !runsHandler(i) {
 			continue
 		}
-		sum, known := minutes[i.Handler]
-		if !known {
-			sum = make([]int, 60)
-			all = append(all, handlerRow{Name: i.Handler, Topic: i.Topic, AMinute: aMinute(instances, i.Handler)})
+		h := rowOf(i.Handler)
+		if h.Instances == 0 {
+			h.Topic, h.AMinute = i.Topic, aMinute(instances, i.Handler)
 		}
-		for n := range min(len(sum), len(i.Minutes)) {
-			sum[n] += i.Minutes[n]
+		h.Instances++
+		for n := range min(len(h.minutes), len(i.Minutes)) {
+			h.minutes[n] += i.Minutes[n]
 		}
-		minutes[i.Handler] = sum
-		all[len(all)-1].Instances++ // Instances are sorted by handler, so the last row is this handler's.
 		if i.Waiting != "" {
-			all[len(all)-1].Waiting++
+			h.Waiting++
 		}
 		if i.Breaker.Open {
-			all[len(all)-1].OpenBreakers++
+			h.OpenBreakers++
 		}
-		if i.OpenKeys.Count > all[len(all)-1].OpenKeys.Count {
-			all[len(all)-1].OpenKeys = i.OpenKeys
+		if i.OpenKeys.Count > h.OpenKeys.Count {
+			h.OpenKeys = i.OpenKeys
 		}
 	}
+	// List a paused handler even if no instance runs it, so that an operator can resume it.
 	for _, p := range paused {
-		if minutes[p.handler] == nil {
-			// List a paused handler even if no instance runs it, so that an operator can resume it.
-			minutes[p.handler] = make([]int, 60)
-			all = append(all, handlerRow{Name: p.handler})
-		}
-	}
-	for n, h := range all {
-		all[n].Line = spark(minutes[h.Name])
-		all[n].Backlog = total(causes, h.Name)
-		for _, p := range paused {
-			switch {
-			case p.handler != h.Name:
-			case p.isRest():
-				all[n].Rest = p.describeRest()
-			default:
-				all[n].Paused = true
-			}
+		if h := rowOf(p.handler); p.isRest() {
+			h.Rest = p.describeRest()
+		} else {
+			h.Paused = true
 		}
 	}
 	return all
 }
 
-// spark returns the SVG path of a sparkline, 118 by 24 units, for an hour's message counts per minute.
-func spark(minutes []int) string {
+// Line returns the SVG path of the throughput's sparkline, 118 by 24 units.
+func (h handlerRow) Line() string {
 	var b strings.Builder
-	most := max(slices.Max(minutes), 1)
-	for i, n := range minutes {
+	most := max(slices.Max(h.minutes[:]), 1)
+	for i, n := range h.minutes {
 		fmt.Fprintf(&b, "%s%d %.1f", map[bool]string{true: "M", false: " L"}[i == 0], 2*i, 22-20*float64(n)/float64(most))
 	}
 	return b.String()
