@@ -171,9 +171,6 @@ func (r *refusedGroups) record(handler string, err error, now time.Time) {
 	case err == nil:
 		delete(r.streaks, handler)
 	case isRefused:
-		if r.streaks == nil {
-			r.streaks = map[string]refusalStreak{}
-		}
 		r.streaks[handler] = refusalStreak{groups: r.streaks[handler].groups + 1, last: now}
 	}
 }
