@@ -14,9 +14,9 @@ import (
 // order a lane: the correction is held in the original's row, and the original is kept as a skipped message. A key thus
 // never has two rows that could run.
 
-// ReplacedLane is the entity under which replaced originals are kept. They must never be restored, but every release of
-// the library restores a skipped message unless its sequence has gone past it. So each original is stored as event 1 of
-// this entity, whose sequence is at 2.
+// ReplacedLane is the entity under which replaced originals are kept. They must never be restored, and
+// [Candidate.checkAgainst] refuses that by this name. Each original is stored as event 1, because a restore checks only
+// numbered messages.
 const ReplacedLane = "ordering_replaced_by_correction"
 
 // fromSkipped gives skipped messages the columns of held ones.
@@ -135,11 +135,6 @@ func (r Replacement) restoreOriginal(ctx context.Context, tx audit.Tx) error {
 
 // keepOriginal copies the original into [ReplacedLane], with the conflict's id and surrogate key.
 func (r Replacement) keepOriginal(ctx context.Context, tx audit.Tx) error {
-	pass := tx.DB.Upsert("INSERT INTO {entity_sequences} (consumer_name, entity, last_number) VALUES (?, ?, 2)",
-		"consumer_name, entity", "last_number = new.last_number", "")
-	if err := tx.Write(ctx, pass, r.Correction.Handler, ReplacedLane); err != nil {
-		return err
-	}
 	keep := "INSERT INTO {skipped_messages} (" + storedColumns + ", skipped_at, action)" +
 		" SELECT ?, consumer_name, ?, ?, 1, ?, ?, attempts, held_at, topic, uuid, metadata, payload, cause, tries, " +
 		tx.DB.Dialect.Now() + ", ? FROM {held_messages} WHERE id = ?"

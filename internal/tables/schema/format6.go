@@ -22,8 +22,8 @@ package schema
 //
 //   - After its first line, actions.selection has up to 100 changed messages, each with its id, handler, topic, entity
 //     and key, separated by tabs.
-//   - The row of entity_sequences with the entity ordering_replaced_by_correction keeps an older copy of the command held
-//     from restoring a corrected event: see heldstore.ReplacedLane.
+//   - In skipped_messages, the entity ordering_replaced_by_correction has the originals that corrections have replaced:
+//     see heldstore.ReplacedLane. A row of entity_sequences with that entity may exist, and decides nothing.
 //   - Until a call has an outcome, ledger.Transport can keep hashes of its requests and idempotency keys in
 //     external_effects.result.
 //
