@@ -50,12 +50,8 @@ func (o *Outbox) notDue(topic string, msg *message.Message) *notDueError {
 // would overtake it. Comparing its due time with the clock would be unreliable: this process may lag behind the
 // database's clock, and format 4 and the first releases of format 5 did not round due times up.
 func hasLeftSchedule(h header, msg *message.Message) bool {
-	fields := fieldsOf(msg.Metadata)
-	if fields.until == "" {
-		return false
-	}
-	stated, err := fields.stated()
-	return err == nil && !stated.After(time.UnixMicro(h.stamp))
+	stated, ok := fieldsOf(msg.Metadata).stated()
+	return ok && !stated.After(time.UnixMicro(h.stamp))
 }
 
 // delayCheck stops the messages to which a publisher decorator has given a delay. It is safe for concurrent use.
