@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"errors"
+	"fmt"
 	"reflect"
 	"strings"
 	"time"
@@ -34,8 +35,10 @@ func (s *stream) ScanColumn(scanCtx driver.ScanContext, index int, dest any) err
 	return cmp.Or(errors.Unwrap(err), err) // Unwrap it, or the error would name the column twice.
 }
 
+// isUnsupported reports whether database/sql has no conversion for the destination. The error may come from a user's
+// Scan method, and may be a nil pointer. Package fmt reads its text without a panic, which would leave the rows locked.
 func isUnsupported(err error) bool {
-	return err != nil && strings.HasPrefix(err.Error(), "unsupported Scan")
+	return err != nil && strings.HasPrefix(fmt.Sprint(err), "unsupported Scan")
 }
 
 // ScanLikePgx stands in for pgx's driver, whose rows are closed by the time that a buffer is scanned. Package pgxstore sets

@@ -2,6 +2,7 @@ package joindb
 
 import (
 	"database/sql/driver"
+	"io/fs"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -24,4 +25,20 @@ func TestOtherDriversGetNoCodecsOfPgx(t *testing.T) {
 	rows := &buffer{columns: columns{names: []string{"tags"}}, values: [][]driver.Value{{"{a}"}}}
 	require.NoError(t, rows.NextRow())
 	require.ErrorContains(t, rows.ScanColumn(driver.ScanContext{}, 0, new([]string)), "unsupported Scan")
+}
+
+// nilFailure is a scanner whose error is a nil pointer.
+type nilFailure struct{}
+
+func (nilFailure) Scan(any) error { return (*fs.PathError)(nil) }
+
+// Package database/sql holds a lock during ScanColumn. After a panic it keeps the lock, and the handler hangs.
+func TestScannersErrorThatIsANilPointerIsReturned(t *testing.T) {
+	t.Parallel()
+	row := []driver.Value{"word"}
+	for _, rows := range []driver.RowsColumnScanner{&stream{row: row}, &buffer{row: row, isPgx: true}} {
+		require.NotPanics(t, func() {
+			require.IsType(t, (*fs.PathError)(nil), rows.ScanColumn(driver.ScanContext{}, 0, nilFailure{}))
+		})
+	}
 }
