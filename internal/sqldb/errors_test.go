@@ -1,9 +1,12 @@
 package sqldb_test
 
 import (
+	"context"
 	"database/sql"
 	"fmt"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/go-sql-driver/mysql"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -64,5 +67,20 @@ func TestNoWaitOnALockedRowIsALockTimeout(t *testing.T) {
 			require.True(t, sqldb.Locked(err), err)
 			return nil
 		}))
+	})
+}
+
+func TestRetryThatMeetsADeadlineNamesTheErrorThatItWasRetrying(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		locked := &pgconn.PgError{Code: "55P03", Message: "canceling statement due to lock timeout"}
+		err := sqldb.Retry(ctx, time.Minute, func() error { return locked })
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.ErrorContains(t, err, locked.Message)
+		require.False(t, sqldb.Transient(err), "callers must not retry after the deadline")
+
+		require.Equal(t, context.DeadlineExceeded, sqldb.Retry(ctx, time.Minute, ctx.Err), "nothing was retried")
 	})
 }
