@@ -332,9 +332,9 @@ func (w *world) needsSlot(f *fetched) bool {
 	return f.failedWith(errAPI, errNack, errWait, errParent) && !f.isFreeRetry && !f.isStoring && !w.hasDeadline
 }
 
-// throttles reports whether a pausing message keeps its place unless it has a permit.
+// throttles reports whether a pausing message keeps its place unless it has a permit. A dead letter holds no place.
 func (w *world) throttles(f *fetched) bool {
-	return f.failedWith(errLater) || w.hasDeadline && f.failedWith(errAPI, errNack, errWait, errParent)
+	return !f.isStoring && (f.failedWith(errLater) || w.hasDeadline && f.failedWith(errAPI, errNack, errWait, errParent))
 }
 
 // permits is how many have been earned at most.
@@ -357,7 +357,7 @@ func (w *world) count(matches func(*fetched) bool) (n int) {
 func (w *world) inspect() (isDone bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	havePlace := w.count(func(f *fetched) bool { return f.isRunning || f.failedWith(errRest) })
+	havePlace := w.count(func(f *fetched) bool { return f.isRunning || f.failedWith(errRest) && !f.isStoring })
 	throttling, early := w.count(w.throttles), w.count(func(f *fetched) bool { return f.isEarly })
 	if w.asked == w.limit {
 		early = min(early, len(w.shards))
