@@ -66,3 +66,24 @@ func TestMemberIsUnreadyAfterFiveTimeoutsOfSilence(t *testing.T) {
 		})
 	}
 }
+
+func TestMemberWithASilentCoordinatorWatchesForStallsUntilItsSessionExpires(t *testing.T) {
+	t.Parallel()
+	for sessionTimeout, limit := range map[time.Duration]time.Duration{
+		10 * time.Second: prefetch.StallAfter,
+		5 * time.Minute:  5 * time.Minute,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			m := &groupMember{topic: "orders", settings: *sarama.NewConfig()}
+			m.settings.Consumer.Group.Session.Timeout = sessionTimeout
+			m.latest.Store(new(sarama.ConsumerGroupSession(sessionWithOnePartition{})))
+			m.noteHeard()
+			time.Sleep(limit - time.Second)
+			require.Len(t, m.surelyAssigned(), 1)
+			time.Sleep(time.Second)
+			require.Empty(t, m.surelyAssigned())
+			m.noteHeard()
+			require.Len(t, m.surelyAssigned(), 1)
+		})
+	}
+}
