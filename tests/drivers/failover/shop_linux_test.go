@@ -228,7 +228,8 @@ func (s *shop) runAdopting(dsn string) {
 	})
 	s.publisher = publisher
 	s.runProgram(adoptingSource, dsn)
-	await(s.t, "the queues of both handlers", func() bool { return strings.Count(s.logged(), "Starting handler") == 2 })
+	started := regexp.MustCompile(`Starting handler.* subscriber_name=stock-`) // The outbox has such a line too.
+	await(s.t, "the queues of both handlers", func() bool { return len(started.FindAllString(s.logged(), -1)) == 2 })
 }
 
 // runProgram builds a program of one file, and runs it until the test ends.

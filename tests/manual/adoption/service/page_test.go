@@ -181,7 +181,8 @@ func (r *rig) startService(path, dsn string) (stop func() string) {
 		_ = service.Wait() // The service has been stopped, or the end of the test has killed it.
 		r.Log(logged())
 	})
-	app.Await(r.T, "both handlers", func() bool { return strings.Count(logged(), "Starting handler") >= 2 })
+	started := regexp.MustCompile(`Starting handler.* subscriber_name=stock-`) // An outbox has such a line too.
+	app.Await(r.T, "both handlers", func() bool { return len(started.FindAllString(logged(), -1)) == 2 })
 	return func() string {
 		require.NoError(r, service.Process.Signal(syscall.SIGTERM))
 		hanging := time.AfterFunc(2*time.Minute, func() { _ = service.Process.Kill() })
