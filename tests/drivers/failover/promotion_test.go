@@ -203,7 +203,8 @@ func newService(t *testing.T, pair *standby.Pair, via path, round int) *service 
 	testdb.Exec(t, pair.Primary, "CREATE TABLE effects (handler text, event int, output text)")
 	dsn := pair.DSN
 	if via.pooled {
-		dsn = stores.ForPooler(via.driver, pair.AddPoolers())
+		// The old primary's PgBouncer accepts a login, and then keeps it waiting. Hence the manual's timeout.
+		dsn = stores.ForPooler(via.driver, pair.AddPoolers()) + "&connect_timeout=2"
 	}
 	for name := range modes {
 		driver := via.driver
