@@ -36,14 +36,25 @@ func TestBothClientsSeeAnOpenTransactionInThePartitionsEnds(t *testing.T) {
 	settings := sarama.NewConfig()
 	stock, err := sarama.NewClient(hosts, settings)
 	require.NoError(t, err)
-	defer func() { require.NoError(t, stock.Close()) }()
+	client := &groupClient{Client: stock, group: topic, settings: *settings, onHeard: func() {}, separate: map[string]*sarama.Broker{}}
+	defer func() { require.NoError(t, client.Close()) }()
+	onSarama := &groupMember{topic: topic, client: client}
 	for name, ends := range map[string]func(context.Context, []int32, int8) map[int32]int64{
 		"franz-go": (&member{topic: topic, monitor: &monitor{client: producer}}).ends,
-		"sarama":   (&groupMember{topic: topic, client: &groupClient{Client: stock, settings: *settings}}).ends,
+		"sarama":   onSarama.ends,
 	} {
 		both := []int32{0, 1}
 		require.Eventually(t, func() bool { return len(ends(t.Context(), both, kafkatopic.ReadUncommitted)) == 2 }, time.Minute, time.Second/10, name)
 		require.Equal(t, map[int32]int64{0: 0, 1: 1}, ends(t.Context(), both, kafkatopic.ReadUncommitted), name)
 		require.Equal(t, map[int32]int64{0: 0, 1: 0}, ends(t.Context(), both, kafkatopic.ReadCommitted), name)
 	}
+
+	client.Client = withoutCoordinator{stock}
+	require.Len(t, onSarama.ends(t.Context(), []int32{0, 1}, kafkatopic.ReadUncommitted), 2, "it asks the leaders that it knows")
+}
+
+type withoutCoordinator struct{ sarama.Client }
+
+func (withoutCoordinator) Coordinator(string) (*sarama.Broker, error) {
+	return nil, sarama.ErrConsumerCoordinatorNotAvailable
 }
