@@ -3,6 +3,7 @@ package tenants_test
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"sync/atomic"
 	"testing"
 
@@ -60,7 +61,7 @@ func TestEachHandlerOfAGroupRunsAsItsTenantBesideAHook(t *testing.T) {
 				plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10),
 					middleware.RejectStale(ordering.FromMetadata("order_id"), ordering.VersionFromMetadata("version")))
 				runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
-					router.AddMiddleware(c.alternateTenants())
+					router.AddMiddleware(c.rotateTenants(2))
 					router.AddConsumerHandler("shipping", "orders", broker, func(msg *message.Message) error {
 						place := c.placeInGroup(msg)
 						c.hasShared.CompareAndSwap(false, place > 1)
@@ -74,33 +75,69 @@ func TestEachHandlerOfAGroupRunsAsItsTenantBesideAHook(t *testing.T) {
 	}
 }
 
+// author says who changes a setting for all messages of a set-based handler.
+type author string
+
+const (
+	handlerAtFirst       author = "the handler, at first"
+	handlerAfterAMessage author = "the handler, after a statement for one message"
+	wrapperOfEachMessage author = "a wrapper"
+)
+
 func TestSettingForAWholeSetGivesNoMessageAWrongTenant(t *testing.T) {
 	t.Parallel()
-	for name, setsTenant := range map[string]bool{"a tenant": true, "a user": false} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
-			setting, ownTenant := setUser, noTenant
-			if setsTenant {
-				setting, ownTenant = c.set(c.tenants[3], forTransaction), c.tenants[3]
+	for _, by := range []author{handlerAtFirst, handlerAfterAMessage, wrapperOfEachMessage} {
+		for name, setsTenant := range map[string]bool{"a tenant": true, "a user": false} {
+			for _, tenants := range []int64{1, 2} {
+				t.Run(fmt.Sprintf("%s/%s/%d in the contexts", by, name, tenants), func(t *testing.T) {
+					t.Parallel()
+					c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+					setting, ownTenant := setUser, noTenant
+					if setsTenant {
+						setting, ownTenant = c.set(c.tenants[3], forTransaction), c.tenants[3]
+					}
+					plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
+					sent := runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+						router.AddMiddleware(c.rotateTenants(tenants))
+						router.AddConsumerHandler("stock", "orders", broker, c.batchWithSetting(by, setting, ownTenant))
+					}, c.hasShared.Load)
+					assert.Empty(t, c.wrong)
+					testdb.Want(t, c.store.DB(), sent, "SELECT COUNT(*) FROM processed_messages")
+					testdb.Want(t, c.store.DB(), 0, "SELECT COUNT(*) FROM held_messages")
+				})
 			}
-			handle := middleware.Batch(func(ctx context.Context, msgs []*message.Message) error {
-				c.hasShared.CompareAndSwap(false, len(msgs) > 1)
-				_, err := c.db.query(ctx, setting)
-				for _, msg := range msgs {
-					err = cmp.Or(err, c.check(msg.Context(), c.db.query, "handler", cmp.Or(ownTenant, tenantOf(msg.Context()))))
-				}
-				return err
-			})
-			plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
-			sent := runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
-				router.AddMiddleware(c.alternateTenants())
-				router.AddConsumerHandler("stock", "orders", broker, handle)
-			}, c.hasShared.Load)
-			assert.Empty(t, c.wrong)
-			testdb.Want(t, c.store.DB(), sent, "SELECT COUNT(*) FROM processed_messages")
-			testdb.Want(t, c.store.DB(), 0, "SELECT COUNT(*) FROM held_messages")
-		})
+		}
+	}
+}
+
+// batchWithSetting returns a set-based handler that sends the statement setting, and then checks the tenant of the set's
+// context and of each message's. It expects ownTenant, or else the context's tenant.
+func (c *cell) batchWithSetting(by author, setting, ownTenant string) message.NoPublishHandlerFunc {
+	check := func(ctx context.Context) error {
+		return c.check(ctx, c.db.query, "handler", cmp.Or(ownTenant, tenantOf(ctx)))
+	}
+	batch := middleware.Batch(func(ctx context.Context, msgs []*message.Message) (err error) {
+		c.hasShared.CompareAndSwap(false, len(msgs) > 1)
+		if by == handlerAfterAMessage {
+			_, err = c.db.query(msgs[0].Context(), "SELECT 'any'")
+		}
+		if by != wrapperOfEachMessage && err == nil {
+			_, err = c.db.query(ctx, setting)
+		}
+		err = cmp.Or(err, check(ctx))
+		for _, msg := range msgs {
+			err = cmp.Or(err, check(msg.Context()))
+		}
+		return err
+	})
+	if by != wrapperOfEachMessage {
+		return batch
+	}
+	return func(msg *message.Message) error {
+		if _, err := c.db.query(msg.Context(), setting); err != nil {
+			return err
+		}
+		return batch(msg)
 	}
 }
 
@@ -121,12 +158,12 @@ func TestHookFollowsEachMessageOfASetBasedHandlerThatSetsItsUser(t *testing.T) {
 	assert.Empty(t, c.wrong)
 }
 
-// alternateTenants returns a middleware that puts two tenants into the messages' contexts in turn.
-func (c *cell) alternateTenants() message.HandlerMiddleware {
+// rotateTenants returns a middleware that puts count tenants into the messages' contexts in turn.
+func (c *cell) rotateTenants(count int64) message.HandlerMiddleware {
 	var calls atomic.Int64
 	return func(next message.HandlerFunc) message.HandlerFunc {
 		return func(msg *message.Message) ([]*message.Message, error) {
-			msg.SetContext(withTenant(msg.Context(), c.tenants[1+calls.Add(1)%2]))
+			msg.SetContext(withTenant(msg.Context(), c.tenants[1+calls.Add(1)%count]))
 			return next(msg)
 		}
 	}
