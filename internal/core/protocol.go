@@ -3,6 +3,8 @@ package core
 import (
 	"context"
 	"database/sql"
+	"fmt"
+	"strings"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/sqldb"
 )
@@ -14,6 +16,14 @@ import (
 type protocol interface {
 	// When the store opens:
 
+	features() features
+	// hideHandler rewrites a query's condition on the handler's name, if the planner would misjudge it.
+	hideHandler(query string) string
+	// awaitReplica returns the condition that commits wait for a synchronous replica, and the source from which a group reads
+	// its recorded keys: see recorded.go.
+	awaitReplica(s *Store) (condition, source string)
+	// lockingRead returns the end of a query that must read what is committed now.
+	lockingRead(isolation sql.IsolationLevel) string
 	// buildQueries sets the store's statements for claims. The timestamp of a single claim has a side effect: it marks the
 	// transaction, so that the store can find its session.
 	buildQueries(s *Store)
@@ -70,6 +80,8 @@ type protocol interface {
 	// mayBeRoleChange reports whether a handler's role may have caused err, the error of one of the store's statements.
 	mayBeRoleChange(err error) bool
 
+	// confirmsClaim reports whether prepare fails if an ignored error has ended the transaction.
+	confirmsClaim(s *Store) bool
 	// prepare is the last step before the commit.
 	prepare(ctx context.Context, p *singleSession) error
 
@@ -88,6 +100,8 @@ type protocol interface {
 	// isOverLimit reports whether the work has failed with err only because the store has met a limit of the server.
 	isOverLimit(ctx context.Context, s *Store, err error) bool
 
+	// hasLostWorker reports whether err may stem from a coordinator's connection to one of its workers.
+	hasLostWorker(err error) bool
 	// restore undoes begin, after the commit or rollback that has returned endErr.
 	restore(p *singleSession, endErr error)
 
@@ -119,6 +133,17 @@ type protocol interface {
 	kill(ctx context.Context, tx *Tx) error
 }
 
+// features is what the store may use, or must allow for, on one kind of database.
+type features struct {
+	combinesClaims  bool   // One statement may write to several tables and read others: see combined.go.
+	chainObstacle   string // It says why the database cannot chain transactions, whatever the driver: see chain.go.
+	preparesAll     bool   // The driver keeps no prepared statements, so the store prepares all that messages run.
+	isEmbedded      bool   // Connections are cheap and never go silent, because the database runs in the process.
+	isDistributed   bool   // The store's tables may be on different nodes.
+	mayBeOnPgxpool  bool   // The sql.DB may be built on a pgxpool, which the store cannot see.
+	watchesServerID bool   // The store notices a restart or a failover: see replacement.go.
+}
+
 func protocolOf(db *sqldb.Database) protocol {
 	switch {
 	case sqldb.IsCitus(db):
@@ -131,9 +156,23 @@ func protocolOf(db *sqldb.Database) protocol {
 	return sqlite{}
 }
 
+// Check refuses what a kind of database cannot do.
+func (c Config) Check(d sqldb.Dialect) error {
+	switch {
+	case d == sqldb.SQLite && strings.Contains(c.Prefix, "."):
+		// The claim would be in another file than the effect, and one of them can be lost.
+		return fmt.Errorf("deduplicator.Prefix: SQLite has no schemas, got %q; leave out the dot and what is before it", c.Prefix)
+	case d != sqldb.PostgreSQL && c.Partitions:
+		return fmt.Errorf("deduplicator.Partitions: the database must be PostgreSQL, got %s; leave the option out, and Retention deletes old keys", d)
+	}
+	return nil
+}
+
 // standard has the steps of a database that needs nothing special. It marks no transaction.
 type standard struct{}
 
+func (standard) hideHandler(query string) string                     { return query }
+func (standard) lockingRead(sql.IsolationLevel) string               { return "" }
 func (standard) probe(context.Context, *Store) error                 { return nil }
 func (standard) canLimitWaits(*Tx) bool                              { return true }
 func (standard) plan(context.Context, *Tx)                           {}
@@ -145,11 +184,13 @@ func (standard) locksWholeDatabase() bool                            { return fa
 func (standard) afterClaim(context.Context, *Tx) error               { return nil }
 func (standard) alwaysLimitsWaits() bool                             { return false }
 func (standard) mayBeRoleChange(error) bool                          { return false }
+func (standard) confirmsClaim(*Store) bool                           { return false }
 func (standard) prepare(context.Context, *singleSession) error       { return nil }
 func (standard) afterCommit(context.Context, *Tx) error              { return nil }
 func (standard) afterFailedCommit(context.Context, *Tx, error) error { return nil }
 func (standard) mayDelayRollback() bool                              { return true }
 func (standard) isOverLimit(context.Context, *Store, error) bool     { return false }
+func (standard) hasLostWorker(error) bool                            { return false }
 func (standard) restore(*singleSession, error)                       {}
 func (standard) afterSeal(context.Context, *sealedSession) error     { return nil }
 func (standard) isDirty(l *lifetime, _ error) bool                   { return l.tx.joined.IsCutShort() }
@@ -159,6 +200,10 @@ func (standard) isOpenOnServer(context.Context, *Tx) (bool, error)   { return fa
 func (standard) awaitsCommit(context.Context, *Tx) (bool, error)     { return false, nil }
 func (standard) mayKillInCommit(context.Context, *Tx) (bool, error)  { return true, nil }
 func (standard) kill(context.Context, *Tx) error                     { return nil }
+
+func (standard) awaitReplica(s *Store) (condition, source string) {
+	return s.server.semiSync(), "{processed_messages}"
+}
 
 func (standard) begin(p *singleSession) error { return p.beginTx(p.tx.store.server.TxOptions) }
 

@@ -11,6 +11,16 @@ import (
 // comment gives, and in the loss of a worker.
 type citus struct{ postgres }
 
+func (c citus) features() features {
+	f := c.postgres.features()
+	f.combinesClaims, f.isDistributed = false, true
+	f.chainObstacle = "on Citus, the wait of a claim cannot be kept from delaying the commit that it follows"
+	return f
+}
+
+// hideHandler keeps the plain parameter, because a subquery would take the statement off Citus's fast path.
+func (citus) hideHandler(query string) string { return query }
+
 // buildQueries leaves the lock timeout out of a single message's claim.
 func (c citus) buildQueries(s *Store) { c.buildQueriesWith(s, takeTagLock+"::int") }
 
@@ -46,9 +56,8 @@ func (c citus) insertAll(ctx context.Context, tx *Tx, handler string, rows []sql
 	return tx.ExecContext(ctx, db.Bind(insert+tx.store.server.skipKnown()), args...)
 }
 
-// lostWorker reports whether err may stem from the Citus coordinator's connection to a worker. The coordinator then
-// still rolls back properly.
-func (s *Store) lostWorker(err error) bool { return sqldb.IsCitus(s.db) && sqldb.WorkerFailure(err) }
+// hasLostWorker is needed because the coordinator then still rolls back properly, so nothing else shows the loss.
+func (citus) hasLostWorker(err error) bool { return sqldb.WorkerFailure(err) }
 
 // isWorkerDown reports whether the coordinator cannot reach one of its workers.
 func (s *Store) isWorkerDown(ctx context.Context) bool {

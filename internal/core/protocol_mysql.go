@@ -86,6 +86,16 @@ const tableLockTimeout = claimTimeout - 2*time.Second
 // tagQueries are the statements that find a transaction's row just before its commit.
 type tagQueries struct{ raise, dropWitness sqldb.Statement }
 
+func (mysql) features() features { return features{preparesAll: true} }
+
+// lockingRead is needed under repeatable read, where a plain query reads the state of the transaction's beginning.
+func (mysql) lockingRead(isolation sql.IsolationLevel) string {
+	if isolation == sql.LevelReadCommitted {
+		return ""
+	}
+	return " LOCK IN SHARE MODE"
+}
+
 func (mysql) buildQueries(s *Store) {
 	db, server, now := s.db, s.server, taggedNow("? + "+reportSession)
 	s.claims = s.newClaimQueries(server.insertKeys(db, claimTimeout, tableLockTimeout), now, countKnown)
@@ -346,6 +356,8 @@ func (mysql) verify(ctx context.Context, p *singleSession) error {
 	}
 	return p.checkClaim(ctx, p.tx.tagVisible)
 }
+
+func (mysql) confirmsClaim(s *Store) bool { return s.suspendsAutocommit }
 
 // prepare confirms the claim, and returns errUndone if that has been rolled back. It sends the transaction's last statement.
 func (mysql) prepare(ctx context.Context, p *singleSession) error {

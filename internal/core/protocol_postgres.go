@@ -31,6 +31,20 @@ const (
 // Its argument is [Tx.postgresLockLimit]. It sets nothing otherwise, because a changed setting slows the commit down.
 const applyLockLimit = "COALESCE(NULLIF(current_setting('lock_timeout'), '0'), set_config('lock_timeout', ?, true))"
 
+func (postgres) features() features {
+	return features{combinesClaims: true, mayBeOnPgxpool: true, watchesServerID: true}
+}
+
+// hideHandler hides the handler's name from the planner in a subquery. If the statistics lack that name, the planner
+// expects no rows, and reads all the handler's keys through the retention's index.
+func (postgres) hideHandler(query string) string {
+	return strings.Replace(query, "consumer_name = ?", "consumer_name = (SELECT CAST(? AS text))", 1)
+}
+
+func (postgres) awaitReplica(s *Store) (condition, source string) {
+	return sqldb.HasSynchronousStandby, "(SELECT * FROM {processed_messages} WHERE true" + replicatedKey(s.db) + ") AS p"
+}
+
 func (g postgres) buildQueries(s *Store) {
 	g.buildQueriesWith(s, "("+takeTagLock+"::int + length("+applyLockLimit+"))")
 }
@@ -49,16 +63,6 @@ func (postgres) buildQueriesWith(s *Store, mark string) {
 		renew: db.Bind("WITH found AS (" + found + ") UPDATE {processed_messages}" + setRenewed(db) +
 			" WHERE ctid = ANY (ARRAY(SELECT ctid FROM found)) AND ((tableoid, ctid) IN (SELECT * FROM found)) IS TRUE"),
 	}
-}
-
-// hideHandler hides the handler's name from PostgreSQL's planner in a subquery. If the statistics lack that name, the
-// planner expects no rows, and reads all the handler's keys through the retention's index. Citus keeps the plain
-// parameter, because a subquery would take the statement off its fast path.
-func hideHandler(db *sqldb.Database, query string) string {
-	if db.Dialect != sqldb.PostgreSQL || sqldb.IsCitus(db) {
-		return query
-	}
-	return strings.Replace(query, "consumer_name = ?", "consumer_name = (SELECT CAST(? AS text))", 1)
 }
 
 func (postgres) strongestSeal(ctx context.Context, s *Store) (*sealKind, error) {

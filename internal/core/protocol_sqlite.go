@@ -11,6 +11,8 @@ import (
 // server, and so no session to find or end. A group's seal is in seal_sqlite.go.
 type sqlite struct{ standard }
 
+func (sqlite) features() features { return features{isEmbedded: true} }
+
 func (sqlite) buildQueries(s *Store) {
 	db, rows := s.db, s.db.Dialect.From()
 	s.claims = s.newClaimQueries("INSERT"+intoKeys, db.Dialect.Now(), s.server.skipKnown())

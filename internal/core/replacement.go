@@ -17,7 +17,7 @@ import (
 
 // sighting is the server that the store has seen last.
 type sighting struct {
-	id    int64     // See serverID.
+	id    int64     // See [sqldb.ServerID].
 	since time.Time // When the store first saw this id.
 }
 
@@ -26,8 +26,8 @@ type sighting struct {
 // If the role may not ask for the server's id, no statement of the store does, because PostgreSQL would refuse all of
 // it. The id is then 0, with which no look-up is trusted, and each duplicate is found by its claim.
 func (s *Store) identifyServer(ctx context.Context) error {
-	s.server.id = serverID(s.db)
-	if s.db.Dialect != sqldb.PostgreSQL {
+	s.server.id = sqldb.ServerID(s.db)
+	if !s.protocol.features().watchesServerID {
 		return nil
 	}
 	switch _, err := s.askServerID(ctx); {
