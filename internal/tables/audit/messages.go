@@ -14,7 +14,7 @@ import (
 )
 
 // Format 6 names an entry's messages in the column selection, so it needs no schema step. The first line is a summary,
-// which is all that earlier formats have. Each further line is a [Message], with tabs between its fields.
+// which is all that formats up to 5 have. Each further line is a [Message], with tabs between its fields.
 
 // Message names a message that an action has changed. It has nothing that only some users of the console may read.
 type Message struct {
@@ -70,7 +70,7 @@ func Selection(selection string, messages ...Message) string {
 	return selection
 }
 
-// Parse is the inverse of [Selection]. Text in another form is all summary: that of an earlier format may have a key
+// Parse is the inverse of [Selection]. Text in another form is all summary: that of formats up to 5 may have a key
 // with a line break.
 func Parse(selection string) (summary string, messages []Message) {
 	lines := strings.Split(selection, "\n")

@@ -24,7 +24,7 @@ func SameFingerprint(old, current []byte) bool {
 	return bytes.HasPrefix(sum[:], current)
 }
 
-// RedisDone reports whether a Redis value marks a message as processed in the old format: "d" or "o", then the
+// RedisDone reports whether a Redis value marks a message as processed in format 1: "d" or "o", then the
 // fingerprint. A current lease token cannot match, because it has no lower-case letters.
 func RedisDone(value string) bool {
 	return strings.HasPrefix(value, "d") || strings.HasPrefix(value, "o")
