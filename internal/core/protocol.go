@@ -19,8 +19,8 @@ type protocol interface {
 	features() features
 	// hideHandler rewrites a query's condition on the handler's name, if the planner would misjudge it.
 	hideHandler(query string) string
-	// awaitReplica returns the condition that commits wait for a synchronous replica, and the source from which a group reads
-	// its recorded keys: see recorded.go.
+	// awaitReplica returns two pieces of SQL: the condition that commits wait for a replica, and the table expression from
+	// which a transaction group reads recorded keys. See recorded.go.
 	awaitReplica(s *Store) (condition, source string)
 	// lockingRead returns the end of a query that must read what is committed now.
 	lockingRead(isolation sql.IsolationLevel) string
@@ -137,7 +137,7 @@ type protocol interface {
 type features struct {
 	combinesClaims  bool   // One statement may write to several tables and read others: see combined.go.
 	chainObstacle   string // It says why the database cannot chain transactions, whatever the driver: see chain.go.
-	preparesAll     bool   // The driver keeps no prepared statements, so the store prepares all that messages run.
+	preparesAll     bool   // The driver keeps no prepared statements, so the store prepares each that a message needs.
 	isEmbedded      bool   // Connections are cheap and never go silent, because the database runs in the process.
 	isDistributed   bool   // The store's tables may be on different nodes.
 	mayBeOnPgxpool  bool   // The sql.DB may be built on a pgxpool, which the store cannot see.

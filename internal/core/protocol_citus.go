@@ -56,7 +56,7 @@ func (c citus) insertAll(ctx context.Context, tx *Tx, handler string, rows []sql
 	return tx.ExecContext(ctx, db.Bind(insert+tx.store.server.skipKnown()), args...)
 }
 
-// hasLostWorker is needed because the coordinator then still rolls back properly, so nothing else shows the loss.
+// hasLostWorker judges by the error, because the coordinator still rolls back properly after it has lost a worker.
 func (citus) hasLostWorker(err error) bool { return sqldb.WorkerFailure(err) }
 
 // isWorkerDown reports whether the coordinator cannot reach one of its workers.

@@ -133,12 +133,37 @@ func (c *cell) batchWithSetting(by author, setting, ownTenant string) message.No
 	if by != wrapperOfEachMessage {
 		return batch
 	}
+	return c.wrapWithSetting(batch, setting)
+}
+
+// wrapWithSetting returns a handler that sends the statement setting for each message, and then passes it on to batch.
+func (c *cell) wrapWithSetting(batch message.NoPublishHandlerFunc, setting string) message.NoPublishHandlerFunc {
 	return func(msg *message.Message) error {
 		if _, err := c.db.query(msg.Context(), setting); err != nil {
 			return err
 		}
 		return batch(msg)
 	}
+}
+
+func TestWrappersSettingDoesNotLetAMessagesTenantReachTheNext(t *testing.T) {
+	t.Parallel()
+	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+	batch := middleware.Batch(func(_ context.Context, msgs []*message.Message) (err error) {
+		c.hasShared.CompareAndSwap(false, len(msgs) > 1)
+		for _, msg := range msgs {
+			checkErr := c.check(msg.Context(), c.db.query, "handler", tenantOf(msg.Context()))
+			_, setErr := c.db.query(msg.Context(), c.set(c.tenants[3], forTransaction))
+			err = cmp.Or(err, checkErr, setErr)
+		}
+		return err
+	})
+	plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
+	runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+		router.AddMiddleware(c.rotateTenants(1))
+		router.AddConsumerHandler("stock", "orders", broker, c.wrapWithSetting(batch, setUser))
+	}, c.hasShared.Load)
+	assert.Empty(t, c.wrong)
 }
 
 func TestHookFollowsEachMessageOfASetBasedHandlerThatSetsItsUser(t *testing.T) {
