@@ -166,6 +166,27 @@ func TestWrappersSettingDoesNotLetAMessagesTenantReachTheNext(t *testing.T) {
 	assert.Empty(t, c.wrong)
 }
 
+func TestWrappersSettingGivesNoWrongTenantToAContextThatTheHandlerBuilds(t *testing.T) {
+	t.Parallel()
+	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+	batch := middleware.Batch(func(ctx context.Context, msgs []*message.Message) (err error) {
+		c.hasShared.CompareAndSwap(false, len(msgs) > 1)
+		tx := middleware.Tx(ctx)
+		for _, msg := range msgs {
+			tenant := tenantOf(msg.Context())
+			built := middleware.WithTx(withTenant(t.Context(), tenant), tx)
+			err = cmp.Or(err, c.check(built, queryOn(tx), "handler", tenant))
+		}
+		return err
+	})
+	plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
+	runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+		router.AddMiddleware(c.rotateTenants(2))
+		router.AddConsumerHandler("stock", "orders", broker, c.wrapWithSetting(batch, setUser))
+	}, c.hasShared.Load)
+	assert.Empty(t, c.wrong)
+}
+
 func TestHookFollowsEachMessageOfASetBasedHandlerThatSetsItsUser(t *testing.T) {
 	t.Parallel()
 	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
