@@ -74,6 +74,9 @@ var exceptions = []exception{
 	// The poll that finds a burst still has the plan for an empty table. That is one read for each output.
 	{"Burst", `FROM output_messages o WHERE o.consumer_name = (\$0|r.k) ORDER BY`},
 
+	// The guardQuery of pgxstore reads only PostgreSQL's catalog, which the planner scans while it is small.
+	{"", `^SELECT format\('SELECT WHERE false AND`},
+
 	// These do not run for a message. The first three look for backlogs periodically, and the last runs at the start.
 	{"", `^SELECT consumer_name, reason, COUNT\(\*\)`},
 	{"", `^SELECT MIN\(name\)`},
