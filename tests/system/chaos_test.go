@@ -123,6 +123,7 @@ func (c *chaos) run(t *testing.T, clients brokers.Broker, driver testdb.Driver, 
 		fault()
 	}
 	c.must(<-produced)
+	c.awaitProgress(events / len(names) * len(names))
 	c.finish()
 	if c.SharedRows {
 		c.checkSharedRows()
