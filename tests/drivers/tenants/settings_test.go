@@ -110,6 +110,29 @@ func TestSettingForAWholeSetGivesNoMessageAWrongTenant(t *testing.T) {
 	}
 }
 
+func TestSettingAheadOfTheMessagesLetsASetCommitTogether(t *testing.T) {
+	t.Parallel()
+	for name, setsTenant := range map[string]bool{"a tenant": true, "a user": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+			setting, ownTenant := setUser, noTenant
+			if setsTenant {
+				setting, ownTenant = c.set(c.tenants[3], forTransaction), c.tenants[3]
+			}
+			haveKeysSharedACommit := func() bool {
+				return testdb.Count(t, c.store.DB(), "SELECT COUNT(*) - COUNT(DISTINCT xmin::text) FROM processed_messages") > 0
+			}
+			plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
+			runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+				router.AddMiddleware(c.rotateTenants(1))
+				router.AddConsumerHandler("stock", "orders", broker, c.batchWithSetting(handlerAtFirst, setting, ownTenant))
+			}, haveKeysSharedACommit)
+			assert.Empty(t, c.wrong)
+		})
+	}
+}
+
 // batchWithSetting returns a set-based handler that sends the statement setting, and then checks the tenant of the set's
 // context and of each message's. It expects ownTenant, or else the context's tenant.
 func (c *cell) batchWithSetting(by author, setting, ownTenant string) message.NoPublishHandlerFunc {
