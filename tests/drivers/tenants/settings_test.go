@@ -81,6 +81,7 @@ type author string
 const (
 	handlerAtFirst       author = "the handler, at first"
 	handlerAfterAMessage author = "the handler, after a statement for one message"
+	handlerForAMessage   author = "the handler, with one message's context"
 	wrapperOfEachMessage author = "a wrapper"
 )
 
@@ -112,24 +113,26 @@ func TestSettingForAWholeSetGivesNoMessageAWrongTenant(t *testing.T) {
 
 func TestSettingAheadOfTheMessagesLetsASetCommitTogether(t *testing.T) {
 	t.Parallel()
-	for name, setsTenant := range map[string]bool{"a tenant": true, "a user": false} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
-			setting, ownTenant := setUser, noTenant
-			if setsTenant {
-				setting, ownTenant = c.set(c.tenants[3], forTransaction), c.tenants[3]
-			}
-			haveKeysSharedACommit := func() bool {
-				return testdb.Count(t, c.store.DB(), "SELECT COUNT(*) - COUNT(DISTINCT xmin::text) FROM processed_messages") > 0
-			}
-			plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
-			runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
-				router.AddMiddleware(c.rotateTenants(1))
-				router.AddConsumerHandler("stock", "orders", broker, c.batchWithSetting(handlerAtFirst, setting, ownTenant))
-			}, haveKeysSharedACommit)
-			assert.Empty(t, c.wrong)
-		})
+	for _, hooksSetting := range []string{"app.tenant", "role", "search_path"} {
+		for name, setsTenant := range map[string]bool{"a tenant": true, "a user": false} {
+			t.Run(hooksSetting+"/"+name, func(t *testing.T) {
+				t.Parallel()
+				c := &cell{site: newSite(t, technique{byHook, hooksSetting, "PrepareConn"}, joinPool)}
+				setting, ownTenant := setUser, noTenant
+				if setsTenant {
+					setting, ownTenant = c.set(c.tenants[3], forTransaction), c.tenants[3]
+				}
+				haveKeysSharedACommit := func() bool {
+					return testdb.Count(t, c.store.DB(), "SELECT COUNT(*) - COUNT(DISTINCT xmin::text) FROM processed_messages") > 0
+				}
+				plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
+				runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+					router.AddMiddleware(c.rotateTenants(1))
+					router.AddConsumerHandler("stock", "orders", broker, c.batchWithSetting(handlerAtFirst, setting, ownTenant))
+				}, haveKeysSharedACommit)
+				assert.Empty(t, c.wrong)
+			})
+		}
 	}
 }
 
@@ -189,25 +192,52 @@ func TestWrappersSettingDoesNotLetAMessagesTenantReachTheNext(t *testing.T) {
 	assert.Empty(t, c.wrong)
 }
 
-func TestWrappersSettingGivesNoWrongTenantToAContextThatTheHandlerBuilds(t *testing.T) {
+func TestSettingGivesNoWrongTenantToAContextThatTheHandlerBuilds(t *testing.T) {
 	t.Parallel()
-	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+	for _, by := range []author{handlerAtFirst, handlerForAMessage, wrapperOfEachMessage} {
+		for _, parent := range []string{"the set's context", "an empty context"} {
+			t.Run(fmt.Sprintf("%s/from %s", by, parent), func(t *testing.T) {
+				t.Parallel()
+				c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+				handle := c.batchThatBuildsContexts(by, parent == "an empty context")
+				plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
+				sent := runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
+					router.AddMiddleware(c.rotateTenants(2))
+					router.AddConsumerHandler("stock", "orders", broker, handle)
+				}, c.hasShared.Load)
+				assert.Empty(t, c.wrong)
+				testdb.Want(t, c.store.DB(), sent, "SELECT COUNT(*) FROM processed_messages")
+				testdb.Want(t, c.store.DB(), 0, "SELECT COUNT(*) FROM held_messages")
+			})
+		}
+	}
+}
+
+// batchThatBuildsContexts returns a set-based handler that sets a user, and then checks each message's tenant with a
+// context that is not derived from that message's.
+func (c *cell) batchThatBuildsContexts(by author, startsEmpty bool) message.NoPublishHandlerFunc {
 	batch := middleware.Batch(func(ctx context.Context, msgs []*message.Message) (err error) {
 		c.hasShared.CompareAndSwap(false, len(msgs) > 1)
-		tx := middleware.Tx(ctx)
+		if by == handlerAtFirst {
+			_, err = c.db.query(ctx, setUser)
+		}
+		if by == handlerForAMessage {
+			_, err = c.db.query(msgs[0].Context(), setUser)
+		}
+		tx, parent := middleware.Tx(ctx), ctx
+		if startsEmpty {
+			parent = middleware.WithTx(context.Background(), tx)
+		}
 		for _, msg := range msgs {
 			tenant := tenantOf(msg.Context())
-			built := middleware.WithTx(withTenant(t.Context(), tenant), tx)
-			err = cmp.Or(err, c.check(built, queryOn(tx), "handler", tenant))
+			err = cmp.Or(err, c.check(withTenant(parent, tenant), queryOn(tx), "handler", tenant))
 		}
 		return err
 	})
-	plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
-	runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
-		router.AddMiddleware(c.rotateTenants(2))
-		router.AddConsumerHandler("stock", "orders", broker, c.wrapWithSetting(batch, setUser))
-	}, c.hasShared.Load)
-	assert.Empty(t, c.wrong)
+	if by != wrapperOfEachMessage {
+		return batch
+	}
+	return c.wrapWithSetting(batch, setUser)
 }
 
 func TestHookFollowsEachMessageOfASetBasedHandlerThatSetsItsUser(t *testing.T) {
