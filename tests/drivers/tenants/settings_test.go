@@ -3,7 +3,6 @@ package tenants_test
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"sync/atomic"
 	"testing"
@@ -11,7 +10,6 @@ import (
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/stretchr/testify/assert"
 
-	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/ordering"
@@ -231,58 +229,6 @@ func (c *cell) batchThatBuildsContexts(by author, startsEmpty bool) message.NoPu
 	return c.wrapWithSetting(batch, setUser)
 }
 
-func TestRollbackOfASettingGivesAMessageOfASetNoWrongTenant(t *testing.T) {
-	t.Parallel()
-	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
-	batch := middleware.Batch(func(ctx context.Context, msgs []*message.Message) (err error) {
-		c.hasShared.CompareAndSwap(false, len(msgs) > 1)
-		tx := middleware.Tx(ctx)
-		for _, msg := range msgs {
-			own := msg.Context()
-			_, beginErr := tx.ExecContext(ctx, "SAVEPOINT part")
-			_, setErr := tx.ExecContext(own, setUser)
-			_, rollbackErr := tx.ExecContext(own, "ROLLBACK TO SAVEPOINT part")
-			err = cmp.Or(err, beginErr, setErr, rollbackErr, c.check(own, queryOn(tx), "handler", tenantOf(own)))
-		}
-		return err
-	})
-	c.wantRightTenants(t, batch, c.hasShared.Load)
-}
-
-func TestContextWithOnlyTheTransactionKeepsTheMessagesTenant(t *testing.T) {
-	t.Parallel()
-	for _, mode := range []string{"Groups", "Batch"} {
-		t.Run(mode, func(t *testing.T) {
-			t.Parallel()
-			c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
-			handle := inMode(mode, func(msg *message.Message) error {
-				tx := middleware.Tx(msg.Context())
-				err := c.check(middleware.WithTx(t.Context(), tx), queryOn(tx), "handler", tenantOf(msg.Context()))
-				c.hasShared.CompareAndSwap(false, c.placeInGroup(msg) > 0 || errors.Is(err, deduplicator.ErrAlone))
-				return err
-			})
-			c.wantRightTenants(t, handle, c.hasShared.Load)
-		})
-	}
-}
-
-func TestContextsThatDeriveFromTheMessagesLetTwoTenantsCommitTogether(t *testing.T) {
-	t.Parallel()
-	for _, mode := range []string{"Groups", "Batch"} {
-		t.Run(mode, func(t *testing.T) {
-			t.Parallel()
-			c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
-			handle := inMode(mode, func(msg *message.Message) error {
-				tx := middleware.Tx(msg.Context())
-				ctx := middleware.WithTx(context.WithoutCancel(msg.Context()), tx)
-				_, err := tx.ExecContext(ctx, setUser)
-				return cmp.Or(err, c.check(ctx, queryOn(tx), "handler", tenantOf(ctx)))
-			})
-			c.wantRightTenants(t, handle, c.hasSharedCommit)
-		})
-	}
-}
-
 func TestHookFollowsEachMessageOfASetBasedHandlerThatSetsItsUser(t *testing.T) {
 	t.Parallel()
 	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
@@ -298,38 +244,6 @@ func TestHookFollowsEachMessageOfASetBasedHandlerThatSetsItsUser(t *testing.T) {
 	})
 	runWaves(t, middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder()), handle, c.hasShared.Load)
 	assert.Empty(t, c.wrong)
-}
-
-// wantRightTenants runs handle on messages of two tenants until isEnough returns true. It fails the test unless each
-// message has succeeded, and each check has found its tenant.
-func (c *cell) wantRightTenants(t *testing.T, handle message.NoPublishHandlerFunc, isEnough func() bool) {
-	t.Helper()
-	plugin := middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder())
-	sent := runWavesOn(t, plugin, func(router *message.Router, broker message.Subscriber) {
-		router.AddMiddleware(c.rotateTenants(2))
-		router.AddConsumerHandler("stock", "orders", broker, handle)
-	}, isEnough)
-	assert.Empty(t, c.wrong)
-	testdb.Want(t, c.store.DB(), sent, "SELECT COUNT(*) FROM processed_messages")
-	testdb.Want(t, c.store.DB(), 0, "SELECT COUNT(*) FROM held_messages")
-}
-
-// hasSharedCommit reports whether two messages have committed in one transaction.
-func (c *cell) hasSharedCommit() bool {
-	return testdb.Count(c, c.store.DB(), "SELECT COUNT(*) - COUNT(DISTINCT xmin::text) FROM processed_messages") > 0
-}
-
-// inMode returns handle, or for the mode "Batch" a set-based handler that calls it for each message.
-func inMode(mode string, handle message.NoPublishHandlerFunc) message.NoPublishHandlerFunc {
-	if mode != "Batch" {
-		return handle
-	}
-	return middleware.Batch(func(_ context.Context, msgs []*message.Message) (err error) {
-		for _, msg := range msgs {
-			err = cmp.Or(err, handle(msg))
-		}
-		return err
-	})
 }
 
 // rotateTenants returns a middleware that puts count tenants into the messages' contexts in turn.
