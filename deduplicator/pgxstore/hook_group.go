@@ -2,6 +2,7 @@ package pgxstore
 
 import (
 	"context"
+	"regexp"
 	"slices"
 
 	"github.com/watermillidempotent/watermill-idempotent/internal/core"
@@ -10,6 +11,9 @@ import (
 
 // In a transaction group, many messages share one connection. The pool's hook follows each of them in turn. If a statement
 // could get another tenant than when its message runs singly, the group is rolled back and its messages run singly.
+
+// touchesNoRows matches the commands of savepoints, and the empty statement with which a probe finds its connection.
+var touchesNoRows = regexp.MustCompile(`(?i)^\s*((savepoint|release|rollback)\b[^;]*)?$`)
 
 // groupHandler is one call of a handler in a transaction group.
 type groupHandler struct {

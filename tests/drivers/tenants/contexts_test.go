@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 
 	"github.com/watermillidempotent/watermill-idempotent/deduplicator"
+	"github.com/watermillidempotent/watermill-idempotent/deduplicator/pgxstore"
 	"github.com/watermillidempotent/watermill-idempotent/internal/testutil/testdb"
 	"github.com/watermillidempotent/watermill-idempotent/middleware"
 	"github.com/watermillidempotent/watermill-idempotent/tests/internal/app"
@@ -116,6 +117,31 @@ func TestContextsThatDeriveFromTheMessagesLetTwoTenantsCommitTogether(t *testing
 			c.wantRightTenants(t, handle, c.hasSharedCommit)
 		})
 	}
+}
+
+func TestStepsWithTheMessagesContextsLetASetOfTwoTenantsCommitTogether(t *testing.T) {
+	t.Parallel()
+	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+	c.wantRightTenants(t, inMode("Batch", func(msg *message.Message) error {
+		ctx := msg.Context()
+		return c.db.inTx(ctx, func(query queryFunc) error { return c.check(ctx, query, "step", tenantOf(ctx)) })
+	}), c.hasSharedCommit)
+}
+
+func TestTransactionFromTheSetsContextLetsTwoTenantsCommitTogether(t *testing.T) {
+	t.Parallel()
+	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+	c.wantRightTenants(t, middleware.Batch(func(ctx context.Context, msgs []*message.Message) (err error) {
+		tx := pgxstore.Tx(ctx)
+		query := func(ctx context.Context, statement string) (result string, err error) {
+			err = tx.QueryRow(ctx, statement).Scan(&result)
+			return result, err
+		}
+		for _, msg := range msgs {
+			err = cmp.Or(err, c.check(msg.Context(), query, "handler", tenantOf(msg.Context())))
+		}
+		return err
+	}), c.hasSharedCommit)
 }
 
 func TestHandlersSettingAndRollbackLeaveItsGroupTogether(t *testing.T) {

@@ -147,7 +147,10 @@ func (c *cell) batchWithSetting(by author, setting, ownTenant string) message.No
 		if by != wrapperOfEachMessage && err == nil {
 			_, err = c.db.query(ctx, setting)
 		}
-		err = cmp.Or(err, check(ctx))
+		if err != nil {
+			return err
+		}
+		err = check(ctx)
 		for _, msg := range msgs {
 			err = cmp.Or(err, check(msg.Context()))
 		}
