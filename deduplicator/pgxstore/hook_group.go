@@ -12,9 +12,6 @@ import (
 // In a transaction group, many messages share one connection. The pool's hook follows each of them in turn. If a statement
 // could get another tenant than when its message runs singly, the group is rolled back and its messages run singly.
 
-// touchesNoRows matches the commands of savepoints, and the empty statement with which a probe finds its connection.
-var touchesNoRows = regexp.MustCompile(`(?i)^\s*((savepoint|release|rollback)\b[^;]*)?$`)
-
 // groupHandler is one call of a handler in a transaction group.
 type groupHandler struct {
 	ctx      context.Context   //nolint:containedctx // A statement may have none. It ends when the handler returns.
@@ -72,6 +69,14 @@ func (h *hookState) beginMessage(statement context.Context) (follow context.Cont
 	h.mayBeReverted = h.mayBeReverted || h.hasRunInTx && (h.hasOwnTenant || h.hasOwnRole)
 	h.hasOwnTenant = false
 	return follow, nil
+}
+
+var savepointCommand = regexp.MustCompile(`^(SAVEPOINT|RELEASE|ROLLBACK) [^;]*$`)
+
+// isAuxiliary recognizes the statements that the library sends for a handler, and that touch no rows: the empty one with
+// which a probe finds its connection, and the commands for a step's savepoint, whose context has no transaction.
+func isAuxiliary(query string, isJoined bool) bool {
+	return query == "" || !isJoined && savepointCommand.MatchString(query)
 }
 
 // isSetMixed reports whether the hook would read other values from one of a set's messages than from the set's context.

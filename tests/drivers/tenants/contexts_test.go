@@ -119,6 +119,32 @@ func TestContextsThatDeriveFromTheMessagesLetTwoTenantsCommitTogether(t *testing
 	}
 }
 
+func TestStatementsWithoutAContextRunAsTheTenantOfTheirStep(t *testing.T) {
+	t.Parallel()
+	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
+	db := middleware.JoinDB(c.store.DB())
+	t.Cleanup(func() { assert.NoError(t, db.Close()) })
+	runStep := func(ctx context.Context, tenant string) error {
+		step, err := db.BeginTx(withTenant(ctx, tenant), nil)
+		if err != nil {
+			return err
+		}
+		_, err = step.ExecContext(context.Background(), setUser)
+		return cmp.Or(err, c.check(context.Background(), queryOn(step), "step", tenant), step.Commit())
+	}
+	batch := middleware.Batch(func(ctx context.Context, msgs []*message.Message) error {
+		c.hasShared.CompareAndSwap(false, len(msgs) > 1)
+		for i := range msgs {
+			if err := runStep(ctx, c.tenants[1+i%2]); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	runWaves(t, middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder()), batch, c.hasShared.Load)
+	assert.Empty(t, c.wrong)
+}
+
 func TestStepsWithTheMessagesContextsLetASetOfTwoTenantsCommitTogether(t *testing.T) {
 	t.Parallel()
 	c := &cell{site: newSite(t, technique{byHook, "app.tenant", "PrepareConn"}, joinPool)}
