@@ -12,6 +12,7 @@ import (
 	"github.com/ThreeDotsLabs/watermill-kafka/v3/pkg/kafka"
 	"github.com/ThreeDotsLabs/watermill-nats/v2/pkg/jetstream"
 	wmnats "github.com/ThreeDotsLabs/watermill-nats/v2/pkg/nats"
+	"github.com/ThreeDotsLabs/watermill/components/delay"
 	"github.com/ThreeDotsLabs/watermill/message"
 	"github.com/ThreeDotsLabs/watermill/pubsub/gochannel"
 	"github.com/rabbitmq/amqp091-go"
@@ -74,8 +75,10 @@ func TestSettingsThatLoseMessagesAreRefused(t *testing.T) {
 	}{
 		"jetstream": {jetStreamAutoAck, "nats.ManualAck()"},
 		"queue":     {sqlQueueWithBatch(defaultBatchSize, contract.AckDeadline), "SubscribeBatchSize"},
-		"delayed":   {sqlDelayed(contract.AckDeadline), "AckDeadline to 0"},
+		"delayed":   {sqlDelayed(nil, noAckDeadline), "docs/brokers/other.md#watermill-sql"},
 		"fan-out":   {fanOut, "its own consumer group"},
+
+		"queue without a deadline": {sqlQueueWithBatch(defaultBatchSize, noAckDeadline), "SubscribeBatchSize"},
 		"kafka without a group": {
 			kafkaWith(func(_ *sarama.Config, c *kafka.SubscriberConfig) { c.ConsumerGroup = "" }), "ConsumerGroup",
 		},
@@ -100,6 +103,51 @@ func TestSettingsThatLoseMessagesAreRefused(t *testing.T) {
 			require.ErrorContains(t, router.Run(ctx), tt.remedy)
 		})
 	}
+}
+
+// This is the reason for refusing a queue's batches.
+func TestClosedQueueSubscriberKeepsAnUnackedMessageOnlyWithSingleRows(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		batchSize int
+		next      string
+	}{"single rows": {1, "unacked"}, "batches": {defaultBatchSize, "later"}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			clients := sqlQueueWithBatch(tt.batchSize, noAckDeadline)(t)
+			publisher := testdb.Must(clients.Publisher())(t)
+			first, second := testdb.Must(clients.Subscriber())(t), testdb.Must(clients.Subscriber())(t)
+			contract.CloseAtEnd(t, publisher)
+			contract.CloseAtEnd(t, first)
+			contract.CloseAtEnd(t, second)
+			initializer, ok := first.(message.SubscribeInitializer)
+			require.True(t, ok)
+			require.NoError(t, initializer.SubscribeInitialize("orders"))
+			event := func(id string) *message.Message { return message.NewMessage(id, []byte("{}")) }
+			require.NoError(t, publisher.Publish("orders", event("acked"), event("unacked")))
+
+			messages := testdb.Must(first.Subscribe(t.Context(), "orders"))(t)
+			wait.Receive(t, "a message", messages).Ack()
+			require.Equal(t, "unacked", wait.Receive(t, "a message", messages).UUID)
+			require.NoError(t, first.Close())
+
+			require.NoError(t, publisher.Publish("orders", event("later")))
+			assert.Equal(t, tt.next, wait.Receive(t, "a message", testdb.Must(second.Subscribe(t.Context(), "orders"))(t)).UUID)
+		})
+	}
+}
+
+func TestDelayedSubscriberWithSingleRowsKeepsTheDelay(t *testing.T) {
+	t.Parallel()
+	clients := sqlDelayed(delayedSingleRows, noAckDeadline)(t)
+	publisher, subscriber := testdb.Must(clients.Publisher())(t), testdb.Must(clients.Subscriber())(t)
+	contract.CloseAtEnd(t, publisher)
+	contract.CloseAtEnd(t, subscriber)
+	messages := testdb.Must(subscriber.Subscribe(t.Context(), "orders"))(t)
+	tomorrow := message.NewMessage("tomorrow", []byte("{}"))
+	delay.Message(tomorrow, delay.For(24*time.Hour))
+	require.NoError(t, publisher.Publish("orders", tomorrow, message.NewMessage("soon", []byte("{}"))))
+	assert.Equal(t, "soon", wait.Receive(t, "a message", messages).UUID)
 }
 
 func TestSettingsOfWatermillAMQPV3AreRead(t *testing.T) {

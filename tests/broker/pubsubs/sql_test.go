@@ -70,10 +70,22 @@ func sqlV4With(
 	}
 }
 
-func sqlDelayed(deadline time.Duration) contract.Opener {
+// delayedSingleRows is the schema that the manual gives the delayed subscriber.
+var delayedSingleRows = sql4.PostgreSQLQueueSchema{
+	SubscribeBatchSize: 1,
+	GenerateWhereClause: func(sql4.GenerateWhereClauseParams) (string, []any) {
+		return "(metadata->>'_watermill_delayed_until')::timestamptz < NOW()", nil
+	},
+}
+
+// sqlDelayed keeps the delayed subscriber's own schema if schema is nil.
+func sqlDelayed(schema sql4.SchemaAdapter, deadline time.Duration) contract.Opener {
 	shortDelay := func(delay.DefaultDelayGeneratorParams) (delay.Delay, error) { return delay.For(pollInterval), nil }
 	override := func(config *sql4.SubscriberConfig) error {
 		config.AckDeadline, config.PollInterval, config.ResendInterval = &deadline, pollInterval, pollInterval
+		if schema != nil {
+			config.SchemaAdapter = schema
+		}
 		return nil
 	}
 	return func(t *testing.T, _ ...string) contract.PubSub {
