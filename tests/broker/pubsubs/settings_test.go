@@ -139,15 +139,25 @@ func TestClosedQueueSubscriberKeepsAnUnackedMessageOnlyWithSingleRows(t *testing
 
 func TestDelayedSubscriberWithSingleRowsKeepsTheDelay(t *testing.T) {
 	t.Parallel()
-	clients := sqlDelayed(delayedSingleRows, noAckDeadline)(t)
-	publisher, subscriber := testdb.Must(clients.Publisher())(t), testdb.Must(clients.Subscriber())(t)
-	contract.CloseAtEnd(t, publisher)
-	contract.CloseAtEnd(t, subscriber)
-	messages := testdb.Must(subscriber.Subscribe(t.Context(), "orders"))(t)
-	tomorrow := message.NewMessage("tomorrow", []byte("{}"))
-	delay.Message(tomorrow, delay.For(24*time.Hour))
-	require.NoError(t, publisher.Publish("orders", tomorrow, message.NewMessage("soon", []byte("{}"))))
-	assert.Equal(t, "soon", wait.Receive(t, "a message", messages).UUID)
+	for name, open := range map[string]contract.Opener{
+		"PostgreSQL": sqlDelayed(delayedSingleRows, noAckDeadline),
+		"MySQL":      mysqlDelayedSingleRows,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			clients := open(t)
+			publisher, subscriber := testdb.Must(clients.Publisher())(t), testdb.Must(clients.Subscriber())(t)
+			contract.CloseAtEnd(t, publisher)
+			contract.CloseAtEnd(t, subscriber)
+			require.Empty(t, routerbind.Losses(publisher, subscriber))
+			messages := testdb.Must(subscriber.Subscribe(t.Context(), "orders"))(t)
+			tomorrow, soon := message.NewMessage("tomorrow", []byte("{}")), message.NewMessage("soon", []byte("{}"))
+			delay.Message(tomorrow, delay.For(24*time.Hour))
+			delay.Message(soon, delay.For(pollInterval))
+			require.NoError(t, publisher.Publish("orders", tomorrow, soon))
+			assert.Equal(t, "soon", wait.Receive(t, "a message", messages).UUID)
+		})
+	}
 }
 
 func TestSettingsOfWatermillAMQPV3AreRead(t *testing.T) {

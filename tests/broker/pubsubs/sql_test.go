@@ -104,3 +104,27 @@ func sqlDelayed(schema sql4.SchemaAdapter, deadline time.Duration) contract.Open
 		}
 	}
 }
+
+// mysqlDelayedSingleRows opens the delayed clients for MySQL as the manual says.
+func mysqlDelayedSingleRows(t *testing.T, _ ...string) contract.PubSub {
+	override := func(config *sql4.SubscriberConfig) error {
+		config.SchemaAdapter = sql4.MySQLQueueSchema{
+			SubscribeBatchSize: 1,
+			GenerateWhereClause: func(sql4.GenerateWhereClauseParams) (string, []any) {
+				return "delayed_until <= UTC_TIMESTAMP()", nil
+			},
+		}
+		return nil
+	}
+	db := sql4.BeginnerFromStdSQL(testdb.Open(t, testdb.MySQL))
+	return contract.PubSub{
+		Publisher: func() (message.Publisher, error) {
+			return sql4.NewDelayedMySQLPublisher(db, sql4.DelayedMySQLPublisherConfig{})
+		},
+		Subscriber: func() (message.Subscriber, error) {
+			return sql4.NewDelayedMySQLSubscriber(db, sql4.DelayedMySQLSubscriberConfig{
+				DeleteOnAck: true, DisableInitializeSchema: true, OverrideSubscriberConfig: override,
+			})
+		},
+	}
+}

@@ -63,6 +63,7 @@ func TestRollbackOfASettingGivesAMessageOfASetNoWrongTenant(t *testing.T) {
 			})
 			runWaves(t, middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder()), batch, c.hasShared.Load)
 			assert.Empty(t, c.wrong)
+			testdb.Want(t, c.store.DB(), 0, "SELECT COUNT(*) FROM held_messages")
 		})
 	}
 }
@@ -143,6 +144,7 @@ func TestStatementsWithoutAContextRunAsTheTenantOfTheirStep(t *testing.T) {
 	})
 	runWaves(t, middleware.Deduplicate(c.store, app.Key, middleware.Groups(10), middleware.AnyOrder()), batch, c.hasShared.Load)
 	assert.Empty(t, c.wrong)
+	testdb.Want(t, c.store.DB(), 0, "SELECT COUNT(*) FROM held_messages")
 }
 
 func TestStepsWithTheMessagesContextsLetASetOfTwoTenantsCommitTogether(t *testing.T) {
